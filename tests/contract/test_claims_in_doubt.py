@@ -21,7 +21,7 @@ from rowlock.store.jobs import leases
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.protocols import Skip
 from rowlock.store.types import ClaimTicket
-from rowlock.worker.claim import doubts
+from rowlock.worker.claim import claims_in_doubt
 from rowlock.worker.claim.producer import JobClaimer
 from rowlock.worker.process.serve import workers
 from support import tenants
@@ -123,7 +123,7 @@ def make(app_factory: Callable[..., App], database: Database) -> Iterator[Callab
 def searches(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The results of all searches, which come every few milliseconds."""
     found: list[Any] = []
-    monkeypatch.setattr(doubts, "MIN_PAUSE", 0.0005)
+    monkeypatch.setattr(claims_in_doubt, "MIN_PAUSE", 0.0005)
     for source in JobLeases, LeasedRows:
         find = source.find_claimed
         monkeypatch.setattr(source, "find_claimed", lambda *args, find=find: found.append(find(*args)) or found[-1])
@@ -137,7 +137,7 @@ async def test_a_broken_or_silent_connection(make: Callable[..., Case], kind: st
     async with case.worker():
         await case.lose_claim(how)
         await case.ran_once()
-        assert not case.producer.claimer.doubts.is_waiting
+        assert not case.producer.claimer.claims_in_doubt.is_waiting
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -255,7 +255,7 @@ async def test_a_claim_that_was_never_sent_causes_no_search(make: Callable[..., 
     monkeypatch.setattr(JobClaimer, "_send", send := AsyncMock(side_effect=TimeoutError))
     async with case.worker():
         await wait_until_async(lambda: send.call_count >= 2)
-        assert case.producer.claimer.doubts.task is None
+        assert case.producer.claimer.claims_in_doubt.task is None
 
 
 @pytest.mark.databases("postgresql", reason="C9: this sends no statement")
@@ -270,10 +270,10 @@ async def test_a_slower_server_gets_fewer_searches_and_they_end_after_a_lease(
         asked.append(len(tickets))
         return [[] for _ in tickets]
 
-    monkeypatch.setattr(doubts, "monotonic", lambda: sum(spent))
-    monkeypatch.setattr(doubts, "asyncio", Mock(wraps=asyncio, sleep=AsyncMock(side_effect=spent.append)))
+    monkeypatch.setattr(claims_in_doubt, "monotonic", lambda: sum(spent))
+    monkeypatch.setattr(claims_in_doubt, "asyncio", Mock(wraps=asyncio, sleep=AsyncMock(side_effect=spent.append)))
     slots = Mock(db=Mock(aread=read, within=asyncio.timeout, round_trip=RoundTrip()))
-    claims = doubts.ClaimsInDoubt(slots, Mock(timeout_s=10), Mock(lease_range_s=(60, 60)))
+    claims = claims_in_doubt.ClaimsInDoubt(slots, Mock(timeout_s=10), Mock(lease_range_s=(60, 60)))
     for ticket in ClaimTicket(), ClaimTicket():
         ticket.is_used = True
         with pytest.raises(TimeoutError):

@@ -112,7 +112,7 @@ async def test_a_read_only_error_replaces_all_connections(migrated_database: Dat
     # contract: K2
     async with keeping(migrated_database.url) as db:
         old = await three_at_once(db)
-        db.trust.note_read_only()
+        db.connection_health.note_read_only()
         assert len(await three_at_once(db) - old) == 3
 
 

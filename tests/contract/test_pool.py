@@ -151,7 +151,7 @@ async def test_calls_share_the_open_connection_of_a_full_server(proxy: Proxy) ->
 
 
 async def test_a_silent_login_holds_up_no_other(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: K2
-    monkeypatch.setattr(pool, "LOGIN_PATIENCE_S", 0.05)
+    monkeypatch.setattr(pool, "LOGIN_WAIT_S", 0.05)
     async with store(proxy) as db:
         proxy.after(b"")
         silent = asyncio.create_task(db.aread(ping))

@@ -202,7 +202,7 @@ async def test_a_read_only_server_gets_few_logins(
         # The loops' first rounds aren't throttled. On a busy machine, they can come seconds after the claim.
         await wait_until_async(lambda: all(loop["beat"] for loop in live.app.health()["loops"].values()))
         monkeypatch.setattr(type(live.store.dialect.connector), "read_only_query", "SELECT true")
-        live.store.trust.note_read_only()
+        live.store.connection_health.note_read_only()
         await work_for(1)
         before = proxy.logins
         await work_for(5)

@@ -320,7 +320,7 @@ async def test_the_listener_reconnects_after_other_connections_time_out(
     here, there = program(), program()
     async with there.idle_worker():
         before = listening(engine)
-        there.app.databases["default"].trust.note_read_only()
+        there.app.databases["default"].connection_health.note_read_only()
         here.note.enqueue(1)
         await there.until_ran(1)
         await wait_until_async(lambda: len(after := listening(engine)) == 1 and after != before)

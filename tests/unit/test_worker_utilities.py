@@ -155,11 +155,11 @@ def test_connections_are_replaced_after_an_outage_only_if_the_server_was_read_on
     outage = Outage(db, Events(Hooks()))
     for is_read_only in (False, True, False):
         if is_read_only:
-            db.trust.note_read_only()
+            db.connection_health.note_read_only()
         outage.begun("renewer", OSError())
         opened_at = time.monotonic()
         outage.worked("renewer")
-        assert db.trust.keeps(opened_at, time.monotonic()) is not is_read_only
+        assert db.connection_health.is_usable(opened_at, time.monotonic()) is not is_read_only
 
 
 async def test_timeouts_follow_the_time_of_the_latest_answer(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: K2

@@ -63,10 +63,10 @@ class Sender:
     task_id: str
     deferred: list[tuple[TaskMessage, str]] | None
     """A list collects what Celery sends on the task's behalf, with the keys, until the task has ended."""
-    patience_s: float
+    max_wait_s: float
     """How long a message waits for the database."""
     outage_end: Callable[[], float]
-    """Returns when the worker last saw an outage. The patience counts from then, so a chain outlasts the outage."""
+    """Returns when the worker last saw an outage. `max_wait_s` counts from then, so a chain outlasts the outage."""
     sent: Counter[str] = field(default_factory=Counter[str])
     retry: tuple[str, str] | None = None
     """The name and the key of the job that retries the task."""
@@ -112,12 +112,12 @@ class Publisher:
         task_id: str,
         *,
         defers: bool = False,
-        patience_s: float | None = None,
+        max_wait_s: float | None = None,
         outage_end: Callable[[], float] = lambda: 0.0,
     ) -> Generator[Sender]:
         """Mark what the block publishes as sent by this job. Raises `Unsent`, or else the sender's `refusal`."""
-        patience_s = patience_s or self.jobs.app.settings.job.lease_ms / 1000
-        sender = Sender(ctx, task_id, [] if defers or self.defers else None, patience_s, outage_end)
+        max_wait_s = max_wait_s or self.jobs.app.settings.job.lease_ms / 1000
+        sender = Sender(ctx, task_id, [] if defers or self.defers else None, max_wait_s, outage_end)
         token = _sender.set(sender)
         try:
             yield sender
@@ -247,7 +247,7 @@ class Publisher:
             try:
                 self.jobs.app.enqueue_many([call], detached=detached)
             except passing as error:
-                if sender is None or monotonic() >= max(started, sender.outage_end()) + sender.patience_s:
+                if sender is None or monotonic() >= max(started, sender.outage_end()) + sender.max_wait_s:
                     raise
                 self.report_wait(f"A message for the task {call.job.name!r} is waiting to be stored", error)
                 sleep(OUTAGE_S)

@@ -72,7 +72,7 @@ class Runner:
         if ended.is_announced:
             self._revocations.forget_announcement(ctx)
         try:
-            with self._publisher.sending_as(ctx, str(request.id), patience_s=attempt.record.lease_ms / 1000) as sender:
+            with self._publisher.sending_as(ctx, str(request.id), max_wait_s=attempt.record.lease_ms / 1000) as sender:
                 sender.deferred = list(ended.follow_ups)
             with self._publisher.sending_as(ctx, str(request.id)):
                 with suppress(DatabaseUnavailable):  # the job then shows the loss of the process, and not the outage

@@ -50,7 +50,7 @@ def in_pool(
     lease_s = attempt.record.lease_ms / 1000
     call = partial(trace, name, task_id, *more)
     outage_end = partial(bootsteps[bootstep].outage_end, slot)
-    return traced(publisher, attempt, task_id, call, patience_s=lease_s, outage_end=outage_end)
+    return traced(publisher, attempt, task_id, call, max_wait_s=lease_s, outage_end=outage_end)
 
 
 def traced(

@@ -21,9 +21,9 @@ from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe
 from rowlock.store.driver import direct
+from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.interrupts import abort
 from rowlock.store.driver.round_trip import RoundTrip
-from rowlock.store.driver.trust import Trust
 from rowlock.store.types import JOINED, SYSTEM, Backlogs, Clock
 from rowlock.store.wakeups import NotifyThrottle
 
@@ -95,7 +95,7 @@ class SqlContext:
         """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0
         """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
-        self.trust = Trust()
+        self.connection_health = ConnectionHealth()
         self.round_trip = RoundTrip()
         self.notify_throttle = NotifyThrottle()
 
@@ -123,7 +123,7 @@ class SqlContext:
         """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)
         other.main = self
-        other.trust = self.trust
+        other.connection_health = self.connection_health
         other.round_trip = self.round_trip
         other.use_server_dialect(self.dialect)
 

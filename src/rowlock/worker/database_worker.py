@@ -110,7 +110,9 @@ class DatabaseWorker:
         for producer in self.producers:
             producer.has_tried_heartbeat = group.has_tried_heartbeat
         claimers = (producer.claimer for producer in self.producers)
-        self.doubts = [each.doubts for each in claimers if isinstance(each, LeaseClaimer) and each.doubts]
+        self.claims_in_doubt = [
+            each.claims_in_doubt for each in claimers if isinstance(each, LeaseClaimer) and each.claims_in_doubt
+        ]
 
     def _transaction_slots(self) -> TransactionSlots:
         handler_pool = self._group.handler_pool(self.db)
@@ -321,7 +323,7 @@ class DatabaseWorker:
     @property
     def is_busy(self) -> bool:
         """Whether a claimed record isn't settled yet."""
-        in_doubt = any(each.is_waiting for each in self.doubts)
+        in_doubt = any(each.is_waiting for each in self.claims_in_doubt)
         return in_doubt or any(slots.open > 0 for slots in self.slots) or self.running > 0 or self.backlog > 0
 
     async def has_due_work(self) -> bool:
@@ -341,7 +343,7 @@ class DatabaseWorker:
     async def finish(self) -> None:
         """Stop claiming, and wait until every claimed record has its outcome."""
         await asyncio.wait(self._stop_producers())
-        await asyncio.gather(*(each.wait() for each in self.doubts))
+        await asyncio.gather(*(each.wait() for each in self.claims_in_doubt))
         for slots in self.slots:
             await slots.until(lambda slots=slots: slots.open <= 0)
 
@@ -372,7 +374,7 @@ class DatabaseWorker:
         for slots in self.slots:
             slots.deadline_timer.stop()
         await end_all([*self._tasks.values(), *self._attachment_writes])
-        await end_all(each.task for each in self.doubts if each.task)
+        await end_all(each.task for each in self.claims_in_doubt if each.task)
         if self._processes is not None:
             await self._processes.aclose()
         for service in self._pollers:

@@ -228,8 +228,8 @@ class Settler(Service):
                     self._queue([entry])
 
         # A finished job's lease may not be renewed again, and has at least two thirds left.
-        patience_s = min([MAX_LOAN_S, *(entry.attempt.lease_s / 4 for entry in entries)])
-        timer = asyncio.get_running_loop().call_later(patience_s, take_back)
+        max_wait_s = min([MAX_LOAN_S, *(entry.attempt.lease_s / 4 for entry in entries)])
+        timer = asyncio.get_running_loop().call_later(max_wait_s, take_back)
         self._take_backs.add(take_back)
         try:
             yield loan

@@ -435,7 +435,9 @@ class Worker:
         return True
 
     async def _wait_for_records(self) -> None:
-        await asyncio.gather(*(each.wait() for db_worker in self.database_workers for each in db_worker.doubts))
+        await asyncio.gather(
+            *(each.wait() for db_worker in self.database_workers for each in db_worker.claims_in_doubt)
+        )
         for db_worker in self.database_workers:
             for slots in db_worker.slots:
                 await slots.until(lambda slots=slots: not slots.running)

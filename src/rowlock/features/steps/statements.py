@@ -39,7 +39,7 @@ class Statements:
     async def arun(self, operation: Callable[[], Operation[T]]) -> T:
         """`run` for async code."""
         return await self.finish(
-            self.aretrying(lambda: operate.arun(self._db, operation(), what=WHAT, is_patient=False))
+            self.aretrying(lambda: operate.arun(self._db, operation(), what=WHAT, keeps_waiting=False))
         )
 
     async def finish(self, work: Awaitable[T]) -> T:
@@ -84,4 +84,4 @@ class Statements:
         context.raise_if_lost()
         if context.stop_reason or (isinstance(error, DBAPIError) and not self._db.dialect.errors.is_transient(error)):
             raise error
-        self._journal.doubt()
+        self._journal.mark_in_doubt()

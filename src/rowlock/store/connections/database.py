@@ -202,7 +202,7 @@ class Database(SqlContext):
             features=self.features,
             schema=self.schema,
         )
-        copy.trust = self.trust
+        copy.connection_health = self.connection_health
         copy.round_trip = self.round_trip
         return copy
 
@@ -291,7 +291,7 @@ class Database(SqlContext):
             if is_outage(self, error):
                 conn.invalidate()
                 if self.dialect.errors.is_read_only(error):
-                    self.trust.note_read_only()
+                    self.connection_health.note_read_only()
             blame_version(conn, self, error)
             raise
 

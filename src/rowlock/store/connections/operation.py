@@ -22,9 +22,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from rowlock.errors import DatabaseUnavailable, EncodeError, TransactionConflict
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database, is_own_block
+from rowlock.store.connections.handler_waits import may_keep_waiting, may_wait_for_lock
 from rowlock.store.connections.installation import is_same_installation, require
 from rowlock.store.connections.lost_writes import rowlock_writing
-from rowlock.store.connections.patience import may_keep_waiting, may_wait_for_lock
 from rowlock.store.driver.interrupts import cancellable, guarding
 from rowlock.store.driver_errors import (
     address_of,
@@ -87,7 +87,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
     if caller is not None and what != ENQUEUE:
         operation = _in_same_database(db, operation)
     # A sync call on an event loop blocks that loop, so it doesn't wait again after a lock timeout.
-    is_patient = asyncio._get_running_loop() is None  # noqa: SLF001 - exported
+    keeps_waiting = asyncio._get_running_loop() is None  # noqa: SLF001 - exported
     try:
         with (
             qualifying(caller, db),
@@ -95,7 +95,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
             rowlock_writing(caller),
             nullcontext() if caller is None else guarding(caller),
         ):
-            _run_calls(db, operation, do, what=what, caller=caller, is_patient=is_patient).send(None)
+            _run_calls(db, operation, do, what=what, caller=caller, keeps_waiting=keeps_waiting).send(None)
     except StopIteration as ended:  # always raised, because `do` never suspends
         return ended.value
     raise AssertionError("a sync operation has waited")
@@ -107,9 +107,9 @@ async def arun(
     caller: AsyncConnection | None = None,
     *,
     what: str = CHANGE,
-    is_patient: bool = True,
+    keeps_waiting: bool = True,
 ) -> T:
-    """`run` for async code. A caller that tries again by itself after a lock timeout isn't patient."""
+    """`run` for async code. Turn `keeps_waiting` off if the caller tries again by itself after a lock timeout."""
 
     async def do(call: DbCall) -> Any:
         if call is GET_CALLER:
@@ -124,7 +124,7 @@ async def arun(
         operation = _in_same_database(db, operation)
     conn = None if caller is None else caller.sync_connection
     with qualifying(conn, db), db.dialect.connector.reading_times(conn), rowlock_writing(conn):
-        return await _run_calls(db, operation, do, what=what, caller=conn, is_patient=is_patient)
+        return await _run_calls(db, operation, do, what=what, caller=conn, keeps_waiting=keeps_waiting)
 
 
 async def _run_calls(
@@ -134,16 +134,16 @@ async def _run_calls(
     *,
     what: str,
     caller: Connection | None,
-    is_patient: bool,
+    keeps_waiting: bool,
 ) -> T:
     """Run each call, and send its result or exception back into the generator. Retry it if `_may_repeat` allows.
 
-    With `is_patient`, a handler's operation also retries its own transaction after a server's lock timeout, for up to
-    one lease period.
+    With `keeps_waiting`, a handler's operation also retries its own transaction after a server's lock timeout, for
+    up to one lease period.
     """
     joined = caller is not None
     failed_on = On.CALLER
-    patient_since = monotonic() if is_patient else -inf  # with -inf, the time for waiting is already used up
+    waiting_since = monotonic() if keeps_waiting else -inf  # with -inf, the time for waiting is already used up
     if not (joined or db.installation or db.has_checked_version):  # `check_database` covers a joined operation
         operation = _after_version_check(db, operation)
     with _explained(db, what, caller, failed_on=lambda: failed_on):
@@ -159,7 +159,7 @@ async def _run_calls(
                 except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
                     tries += 1
                     failed_on = call.on
-                    if not _may_repeat(db, call, error, tries, joined=joined, since=patient_since):
+                    if not _may_repeat(db, call, error, tries, joined=joined, since=waiting_since):
                         call = operation.throw(error)
                 else:
                     call = operation.send(result)

@@ -20,12 +20,12 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rowlock.errors import DatabaseUnavailable, RowlockError
+from rowlock.store.connections.handler_waits import may_keep_waiting
 from rowlock.store.connections.lines import current_query
-from rowlock.store.connections.patience import may_keep_waiting
 from rowlock.store.driver import sockets
+from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.interrupts import close_briefly, interrupt_in
 from rowlock.store.driver.round_trip import Throttling
-from rowlock.store.driver.trust import Trust
 from rowlock.store.driver_errors import connect_error, may_come_from_delay, pool_is_full
 from rowlock.store.sql_context import SqlContext
 
@@ -42,7 +42,7 @@ MAX_KEEP_S = 10.0
 MAX_IDLE_S = 60.0
 MAX_WAIT_S = 10.0
 """How long a caller waits for a connection. A worker's query has its own deadline, and a handler tries again."""
-LOGIN_PATIENCE_S = 1.0
+LOGIN_WAIT_S = 1.0
 """How long a login without an answer holds up the next."""
 FIRST_BACKOFF_S = 0.05
 """The first pause after a failed login."""
@@ -81,7 +81,7 @@ class PacedPool(Pool):
         self._db = db
         self._rules = rules
         self._options = options
-        self._trust = Trust()
+        self._connection_health = ConnectionHealth()
         """The failures that say nothing about other pools, such as a caller's own timeout."""
         self._lock = threading.RLock()  # the garbage collector can return a connection at any time
         self.opened_at: dict[ConnectionPoolEntry, float] = {}
@@ -197,10 +197,10 @@ class PacedPool(Pool):
         if opened + len(self._logins) >= self._rules.limit:
             return inf
         if opened and (self._must_make_room or self.saves_requests):
-            return monotonic() + LOGIN_PATIENCE_S
+            return monotonic() + LOGIN_WAIT_S
         at = self._failed_at + min(self._backoff_s, self._rules.backoff_s if self._needs_login else inf)
         if len(self._logins) >= (1 if self._failure else max(1, opened)):
-            return max(at, max(self._logins.values()) + LOGIN_PATIENCE_S)
+            return max(at, max(self._logins.values()) + LOGIN_WAIT_S)
         return at
 
     def _end_login(self, call: object) -> None:
@@ -226,7 +226,7 @@ class PacedPool(Pool):
             self._backoff_s = 0.0
             self._login_s = monotonic() - began_at
             if is_needed:
-                self._db.trust.note_needed_login(failed=False)
+                self._db.connection_health.note_needed_login(failed=False)
             self._end_login(call)
             return entry
         self._failure = copy(failure)  # a traceback would keep the caller's objects alive
@@ -236,14 +236,14 @@ class PacedPool(Pool):
         if not self._needs_login:
             return None
         if is_needed and isinstance(failure, DatabaseUnavailable):
-            self._db.trust.note_needed_login(failed=True)
+            self._db.connection_health.note_needed_login(failed=True)
         raise failure
 
     # --- checking it --------------------------------------------------------------------------------------
 
     def is_good(self, entry: ConnectionPoolEntry) -> bool:
         """Return whether a connection that was used before can be used again without a check."""
-        is_fresh = entry.info[USED_AT] > max(self._db.trust.lost_at, monotonic() - self._check_s)
+        is_fresh = entry.info[USED_AT] > max(self._db.connection_health.lost_at, monotonic() - self._check_s)
         return is_fresh and self._keeps(entry) and not self._may_be_read_only(entry)
 
     @property
@@ -257,11 +257,13 @@ class PacedPool(Pool):
     def _keeps(self, entry: ConnectionPoolEntry) -> bool:
         times = self.opened_at[entry], entry.info[USED_AT]
         is_spare = len(self.opened_at) > 1 and self._must_make_room
-        return self._trust.keeps(*times) and self._db.trust.keeps(*times) and not is_spare
+        return (
+            self._connection_health.is_usable(*times) and self._db.connection_health.is_usable(*times) and not is_spare
+        )
 
     @property
     def _must_make_room(self) -> bool:
-        return self._rules.for_worker and self._db.trust.is_starved
+        return self._rules.for_worker and self._db.connection_health.is_starved
 
     def _may_be_read_only(self, entry: ConnectionPoolEntry) -> bool:
         """Return whether to ask the server again. A pooler chooses the server itself.
@@ -317,12 +319,14 @@ class PacedPool(Pool):
     def note_no_answer(self, info: dict[Any, Any]) -> None:
         """Record that a connection's request has timed out or failed. A worker's timeout counts for all pools."""
         query = current_query()
-        trust = self._db.trust if query is not None and query.deadline.expired() else self._trust
-        trust.note_silence(info.get(TAKEN_AT, monotonic()))
+        connection_health = (
+            self._db.connection_health if query is not None and query.deadline.expired() else self._connection_health
+        )
+        connection_health.note_silence(info.get(TAKEN_AT, monotonic()))
 
     def _invalidate(self, connection: Any, exception: BaseException | None = None, _checkin: bool = True) -> None:
         """Record a lost connection. SQLAlchemy would replace all others, also those that work."""
-        self._db.trust.note_loss()
+        self._db.connection_health.note_loss()
         if getattr(connection, "is_valid", False):
             self.note_no_answer(connection.info)
             if _checkin:

@@ -34,7 +34,7 @@ from rowlock.model.stop import StopLevel
 from rowlock.store.connections import handler_pool
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction
-from rowlock.store.connections.patience import calling_attempt
+from rowlock.store.connections.handler_waits import calling_attempt
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.running_job import Fact, RunningJob
 from rowlock.worker.attempts.stray_tasks import current

@@ -15,15 +15,15 @@ from rowlock.features.queue_tables.lock_sessions.connections import LockConnecti
 from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.connections.database import Database
+from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.round_trip import Throttling
-from rowlock.store.driver.trust import Trust
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth
 
 PACE_S = 0.75
 QUERY_TIMEOUT_S = 0.75
-PATIENT_S = 300.0
+LONG_TIMEOUTS_FOR_S = 300.0
 """For this long after a slow check, checks get the usual query timeout, because each timeout costs a login."""
 
 
@@ -43,8 +43,9 @@ class SessionMonitor(Service):
 
     def __init__(self, db: Database, health: ServiceHealth, tables: Sequence[Monitored]) -> None:
         super().__init__(db.with_own_pool(1, wait_ms=db.wait_ms), health)
-        self.db.trust = Trust()  # a timeout this short says nothing about the worker's other connections
-        self._patient_until = 0.0
+        # A timeout this short says nothing about the worker's other connections.
+        self.db.connection_health = ConnectionHealth()
+        self._long_timeouts_until = 0.0
         self._tables = tables
 
     @property
@@ -59,12 +60,12 @@ class SessionMonitor(Service):
         sent_at = monotonic()
         watch = asyncio.create_task(self._watch_sockets())
         try:
-            timeout_s = None if sent_at < self._patient_until else QUERY_TIMEOUT_S
+            timeout_s = None if sent_at < self._long_timeouts_until else QUERY_TIMEOUT_S
             there = await self.query(self.db.aread(_among, list(sessions)), timeout_s)
         finally:
             watch.cancel()
             if monotonic() - sent_at > QUERY_TIMEOUT_S / 2:
-                self._patient_until = monotonic() + PATIENT_S
+                self._long_timeouts_until = monotonic() + LONG_TIMEOUTS_FOR_S
         for number, (table, session) in sessions.items():
             if number not in there:
                 _mark_lost(table, session)

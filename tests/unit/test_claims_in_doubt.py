@@ -13,7 +13,7 @@ from sqlalchemy.exc import OperationalError
 
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import ClaimScope, ClaimTicket, LeaseRef, VersionSet
-from rowlock.worker.claim.doubts import ClaimsInDoubt
+from rowlock.worker.claim.claims_in_doubt import ClaimsInDoubt
 from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase
 from support.waiting import wait_until_async
@@ -31,7 +31,7 @@ class Claims:
         self.db = ScriptedDatabase(find_claimed=self._find, renew=lambda _: None)
         self.slots = Mock(db=self.db, requeue=self.requeued.extend, resources=Mock(draining=False))
         source: Any = JobLeases(ClaimScope("default", VersionSet({("a", "f" * 64): 600_000}), "tester:1"))
-        self.doubts = ClaimsInDoubt(self.slots, Mock(timeout_s=600), source)
+        self.in_doubt = ClaimsInDoubt(self.slots, Mock(timeout_s=600), source)
 
     def _find(self, tickets: Sequence[ClaimTicket]) -> list[list[Any]]:
         return [list(self.committed[each]) for each in tickets]
@@ -44,7 +44,7 @@ class Claims:
 
     async def fail(self, ticket: ClaimTicket, error: Exception) -> None:
         with pytest.raises(type(error)):
-            await self.doubts.watch(ticket, AsyncMock(side_effect=error)())
+            await self.in_doubt.watch(ticket, AsyncMock(side_effect=error)())
 
     async def searched(self) -> None:
         """Wait until another search has ended, or until no claim is in doubt."""
@@ -53,17 +53,17 @@ class Claims:
 
     @property
     def is_done(self) -> bool:
-        return self.doubts.task is None or self.doubts.task.done()
+        return self.in_doubt.task is None or self.in_doubt.task.done()
 
 
 @asynccontextmanager
 async def open_claims(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Claims]:
-    monkeypatch.setattr("rowlock.worker.claim.doubts.MAX_PAUSE", 1e-6)
+    monkeypatch.setattr("rowlock.worker.claim.claims_in_doubt.MAX_PAUSE", 1e-6)
     claims = Claims()
     try:
         yield claims
     finally:
-        await end_all(filter(None, [claims.doubts.task]))
+        await end_all(filter(None, [claims.in_doubt.task]))
 
 
 def job(id: int, *, limited: bool = False) -> Any:
@@ -77,8 +77,8 @@ async def test_a_late_answer_starts_only_the_jobs_that_were_not_requeued(
     async with open_claims(monkeypatch) as claims:
         claims.slots.resources.draining = draining
         found, unseen, answer = [job(1), job(2)], job(3), asyncio.Future[Any]()
-        watching = asyncio.create_task(claims.doubts.watch(claims.ticket(*found), answer))
-        waiting = asyncio.create_task(claims.doubts.wait())  # this makes the claim overdue
+        watching = asyncio.create_task(claims.in_doubt.watch(claims.ticket(*found), answer))
+        waiting = asyncio.create_task(claims.in_doubt.wait())  # this makes the claim overdue
         await wait_until_async(lambda: claims.requeued or claims.db.called("renew"))
 
         answer.set_result([*found, unseen])
@@ -97,14 +97,14 @@ async def test_only_claims_that_may_have_committed_are_searched_for(monkeypatch:
         await claims.fail(claims.ticket(broken), BROKEN)
         await claims.fail(claims.ticket(refused), REFUSED)
         await claims.fail(claims.ticket(unsent, is_used=False), BROKEN)
-        assert await claims.doubts.watch(claims.ticket(answered), AsyncMock(return_value=[answered])()) == [answered]
+        assert await claims.in_doubt.watch(claims.ticket(answered), AsyncMock(return_value=[answered])()) == [answered]
 
         await claims.searched()
-        assert (claims.requeued, claims.doubts.is_waiting) == ([broken], True)
+        assert (claims.requeued, claims.in_doubt.is_waiting) == ([broken], True)
 
         claims.committed[timed_out].append(late)
         await wait_until_async(lambda: claims.is_done)
-        assert (claims.requeued, claims.doubts.is_waiting) == ([broken, late], False)
+        assert (claims.requeued, claims.in_doubt.is_waiting) == ([broken, late], False)
 
 
 @pytest.mark.parametrize("is_partial", [False, True])
@@ -115,7 +115,7 @@ async def test_the_search_goes_on_until_the_second_commit_of_a_claim_arrives(
         first, second = job(1, limited=True), job(2)
         ticket = claims.ticket(first, is_partial=is_partial)
         if is_partial:
-            assert await claims.doubts.watch(ticket, AsyncMock(return_value=[first])()) == [first]
+            assert await claims.in_doubt.watch(ticket, AsyncMock(return_value=[first])()) == [first]
         else:
             await claims.fail(ticket, TimeoutError())
         await claims.searched()

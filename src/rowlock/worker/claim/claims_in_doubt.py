@@ -61,7 +61,7 @@ class ClaimsInDoubt:
     async def watch(self, ticket: ClaimTicket, sending: Awaitable[list[Claimed]]) -> list[Claimed]:
         """Return the records of a claim. Search for them if it fails, or takes a third of the lease."""
         claim = self._claims[ticket] = _Claim()
-        overdue = asyncio.get_running_loop().call_later(self._source.lease_range_s[0] / 3, self._doubt, claim)
+        overdue = asyncio.get_running_loop().call_later(self._source.lease_range_s[0] / 3, self._mark_in_doubt, claim)
         is_lost = False
         try:
             return claim.unseen(await sending)
@@ -74,18 +74,18 @@ class ClaimsInDoubt:
             overdue.cancel()
             if is_lost or ticket.is_partial:
                 claim.failed_at = monotonic()
-                self._doubt(claim)
+                self._mark_in_doubt(claim)
             else:
                 self._claims.pop(ticket, None)
 
     async def wait(self) -> None:
         """Wait until the worker can leave. A claim that is still in flight counts as overdue."""
         for claim in self._claims.values():
-            self._doubt(claim)
+            self._mark_in_doubt(claim)
         while self.is_waiting:  # noqa: ASYNC110 - this only runs during a shutdown in doubt
             await asyncio.sleep(0.05)
 
-    def _doubt(self, claim: _Claim) -> None:
+    def _mark_in_doubt(self, claim: _Claim) -> None:
         claim.in_doubt = True
         if self.task is None or self.task.done():
             self.task = asyncio.Task(self._run(), name="rowlock claims in doubt")

@@ -16,14 +16,14 @@ STARVED_S = 10.0
 """How long a worker does without its spare connections, after the server has refused one that it needs."""
 
 
-class Trust:
+class ConnectionHealth:
     """The failures that one process has seen on a database's connections. All times are of `time.monotonic`."""
 
     def __init__(self) -> None:
         self.lost_at = self._silent_from = self._replaced_at = self._starved_at = -inf
         self._was_read_only = False
 
-    def keeps(self, opened_at: float, answered_at: float) -> bool:
+    def is_usable(self, opened_at: float, answered_at: float) -> bool:
         """Return whether a connection may be used again."""
         return opened_at >= self._replaced_at and answered_at >= self._silent_from
 

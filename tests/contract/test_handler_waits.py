@@ -160,13 +160,16 @@ def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None
     with db.begin() as conn:
         conn.exec_driver_sql("CREATE TABLE stock (id integer PRIMARY KEY)")
         conn.exec_driver_sql("INSERT INTO stock VALUES (1)")
-    job, is_patient = app.job({"async": awaiting, "on the event loop": on_the_loop}.get(how, blocking)), "sync" in how
+    job, keeps_waiting = (
+        app.job({"async": awaiting, "on the event loop": on_the_loop}.get(how, blocking)),
+        "sync" in how,
+    )
     with app.worker_thread():
         with Blocker(migrated_database) as blocker:
             blocker.execute(update)
             job.enqueue()
-            wait_until(lambda: ends or (is_patient and len(tries) > 1))
-        assert wait_until(lambda: ends) == ["written" if is_patient else "busy"]
+            wait_until(lambda: ends or (keeps_waiting and len(tries) > 1))
+        assert wait_until(lambda: ends) == ["written" if keeps_waiting else "busy"]
     app.close()
 
 
