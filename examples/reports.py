@@ -5,7 +5,7 @@
 orders three short reports and renders them. The rows are in reports.db, in the folder you are in. DATABASE_URL names
 another database. In production, a worker is a process of its own: `rowlock run reports:app`.
 
-A lease is the claim form for long work, because a row in work needs no transaction and no connection. The worker moves
+A lease is the claim form for long work, because a row in flight needs no transaction or connection. The worker moves
 the deadline in `locked_until` forward for as long as it lives. If its process dies, the deadline passes within a
 minute, and another worker renders the report as attempt 2. test_reports.py lets five minutes pass in a moment.
 """

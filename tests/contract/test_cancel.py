@@ -53,7 +53,7 @@ def answer(way: str) -> Any:
             return Dead("no good")
 
 
-# --- what is in work --------------------------------------------------------------------------------------------------
+# --- what is in flight ------------------------------------------------------------------------------------------------
 
 
 @all_on_sqlite("way", ["raises", "retries", "snoozes", "returns a retry", "returns nonsense", "says nothing"])

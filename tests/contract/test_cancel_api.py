@@ -192,7 +192,7 @@ def test_cancel_from_a_stale_snapshot_sees_running_jobs(app: App, table: JobTabl
         assert app.jobs.cancel(replayed, connection=session) is State.CANCELLED
         with pytest.raises(InvalidState, match="succeeded"):
             app.jobs.cancel(ended, connection=session)
-        with table.db.engine().connect() as other:  # what is in work is not locked
+        with table.db.engine().connect() as other:  # what is in flight is not locked
             other.exec_driver_sql("SET innodb_lock_wait_timeout = 1")
             other.execute(schema.job.update().where(schema.job.c.id == claimed).values(headers="{}"))
             for _ in range(2):  # nor do cancels of others wait

@@ -16,7 +16,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.connections.lines import QueryPriority, with_priority
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from support.databases import Database
 from support.live import Live
 from support.proxy import Proxy
@@ -27,8 +27,8 @@ ONE = sa.text("SELECT 1 AS one")
 
 
 def poll(conn: sa.Connection, _: Store) -> Any:
-    """Send a statement on the short way, and return the driver's connection."""
-    direct.fetch(conn, ONE, {})
+    """Send a statement on the fast path, and return the driver's connection."""
+    fast_path.fetch(conn, ONE, {})
     return conn.connection.dbapi_connection
 
 
@@ -90,7 +90,7 @@ async def test_a_worker_keeps_a_connection_until_it_stops(app_factory: Callable[
     assert not connections.pool.opened_at
 
 
-async def test_only_the_short_way_keeps_its_connection(migrated_database: Database) -> None:
+async def test_only_the_fast_path_keeps_its_connection(migrated_database: Database) -> None:
     # contract: K2
     async with keeping(migrated_database.url) as db:
         await query(db, poll)

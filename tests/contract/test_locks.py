@@ -104,7 +104,7 @@ def test_jobs_with_one_lock_run_in_claim_order(table: JobTable) -> None:
     low, high, middle = (with_locks(table, "a", priority=priority)[0] for priority in (200, 1, 100))
     order: list[int] = []
     while len(order) < 3:
-        assert take(table, 5) == order[3:]  # nothing while one is in work
+        assert take(table, 5) == order[3:]  # nothing while one is in flight
         table.change(order[-1] if order else first, state="succeeded", finished_at=table.now())
         order += take(table, 5)
     assert order == [high, middle, low]

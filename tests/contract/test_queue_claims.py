@@ -198,18 +198,18 @@ def test_a_row_on_its_last_attempt_is_not_dead_lettered_while_running(live: Live
     # contract: C5, L7
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters()
-    mail.add("in work", attempt=2)
+    mail.add("in flight", attempt=2)
     mail.add("used up", attempt=3)
     mail.add("due")
     options: dict[str, Any] = {"max_attempts": 2, "dead_letter": letters}
     with Hand(mail, **options) as hand, Hand(mail, **options) as other:
         records = hand.take(1)
-        assert bodies(records) == ["in work"]
+        assert bodies(records) == ["in flight"]
         if not hand.is_all:
             assert [moved.id for moved in other.set_aside()] == [2]
             assert other.set_aside() == []
         assert hand.end(records, Returned(Retry())) == [SettleResult.SETTLED]
-        assert sorted(mail.bodies(letters)) == sorted(["in work", *mail.bodies(letters)[1:]])
+        assert sorted(mail.bodies(letters)) == sorted(["in flight", *mail.bodies(letters)[1:]])
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: on SQLite one process alone claims by keys")
@@ -246,7 +246,7 @@ def test_only_the_head_of_a_fifo_group_runs(
         [head, *rest] = sorted(hand.take(9), key=lambda record: record.payload)
         assert bodies([head, *rest]) == ["a1", "c1", "free", "free"]
         assert other.take(9) == []
-        mail.add("a0", kind="a", priority=0)  # ahead of the row in work: it waits for that
+        mail.add("a0", kind="a", priority=0)  # ahead of the row in flight: it waits for that
         mail.add("new", kind="new")
         assert bodies(mine := other.take(9)) == ["new"]
         assert other.end(mine) == [SettleResult.SETTLED]

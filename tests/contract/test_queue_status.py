@@ -63,13 +63,13 @@ async def test_the_status_column_records_the_outcome(live: Live, form: str, capl
         "left by a crash": "sent",
         "not yet": "draft",
     }
-    in_work = "new" if form == "row lock" else "sending"
+    in_flight = "new" if form == "row lock" else "sending"
     assert sorted(seen) == [
-        ("fails", in_work),
-        ("fails", in_work),
-        ("fine", in_work),
-        ("left by a crash", in_work),
-        ("refused", in_work),
+        ("fails", in_flight),
+        ("fails", in_flight),
+        ("fine", in_flight),
+        ("left by a crash", in_flight),
+        ("refused", in_flight),
     ]
     assert any("gave up on it (no), so it is marked as dead" in line for line in caplog.messages)
     mail.execute("UPDATE mail SET status = 'new' WHERE body = 'refused'")  # which is a replay

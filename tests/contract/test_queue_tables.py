@@ -267,18 +267,18 @@ async def test_a_fifo_keeps_its_order_over_two_workers(
     alone = database.dialect == "sqlite" and form == "advisory"  # C6: one process serves the file
     workers = [live] if alone else [live, Live(app_factory, database, workers=4)]
     seen: defaultdict[str, list[int]] = defaultdict(list)
-    in_work: Counter[str] = Counter()
+    in_flight: Counter[str] = Counter()
 
     async def send(body: str, ctx: Context) -> None:
         group, number = body[0], int(body[1:])
-        in_work[group] += 1
-        assert in_work[group] == 1
+        in_flight[group] += 1
+        assert in_flight[group] == 1
         if number == 3 and ctx.attempt == 1:
-            in_work[group] -= 1
+            in_flight[group] -= 1
             raise ValueError
         await work_for(0.02 / number)
         seen[group].append(number)
-        in_work[group] -= 1
+        in_flight[group] -= 1
 
     for each in workers:
         each.jobs.subscribe(mail.described, fifo=True, workers=4)(send)

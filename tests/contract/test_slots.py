@@ -21,7 +21,7 @@ ON_SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1:
 
 
 class Busy:
-    """Every slot of these can be in work at the same moment, until `go`."""
+    """Every slot of these can be in flight at the same moment, until `go`."""
 
     def __init__(self, app_factory: Callable[..., App], database: Database, pool: int | None = None) -> None:
         self.live = live = Live(app_factory, database, pool=pool)

@@ -214,7 +214,7 @@ async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once
     @live.jobs.job(max_attempts=1, timeout=20, name="count")
     async def count(input: Number) -> None:
         runs[input.value] += 1
-        if input.value == 0 and dialect != "sqlite":  # in work until its renewals failed; there a lease is long (L5)
+        if input.value == 0 and dialect != "sqlite":  # in flight until its renewals failed; there a lease is long (L5)
             await wait_until_async(lambda: len(failed[RENEW]) == 2)
 
     count.enqueue_many([Number(n) for n in range(30)])

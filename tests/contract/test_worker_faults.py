@@ -85,7 +85,7 @@ async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
         with lock:
             runs[ctx.id] += 1
             is_first = len(runs) == 1
-        if is_first and dialect != "sqlite":  # in work until its renewal failed; there a lease is long (L5)
+        if is_first and dialect != "sqlite":  # in flight until its renewal failed; there a lease is long (L5)
             await wait_until_async(lambda: failed["renew"])
 
     for live in (first, second):

@@ -144,7 +144,7 @@ jobs.subscribe(tasks, fifo=True, max_attempts=3, dead_letter=metadata.tables["de
     kit.start()
     kit.start()
     kit.wait_for("at 3")
-    rows.add("tasks", common | {"id": 9, "group": "a", "priority": 1})  # ahead of what is in work
+    rows.add("tasks", common | {"id": 9, "group": "a", "priority": 1})  # ahead of what is in flight
     rows.add("tasks", *(common | {"id": 20 + n, "group": "c"} for n in range(3)))  # a group that nobody knew of
     kit.wait_for("end", 5)
     assert not [one for one in kit.effects("start") if one.record in (9, 4)]

@@ -122,7 +122,7 @@ while not os.path.exists("end"):
 def test_a_program_with_a_worker_in_it_keeps_its_own_signal_handlers(
     kill_kit, engine: sa.Engine, tmp_path: Path, dialect: str
 ) -> None:
-    """The host process ends by a handler of its own, and the worker with it: nothing is left in work."""
+    """The host process ends by a handler of its own, and the worker with it: nothing is left in flight."""
     kit = kill_kit(
         """
     @jobs.job(name="work", max_attempts=3, timeout=5)

@@ -154,7 +154,7 @@ def test_threads_that_hang_are_counted_and_do_not_keep_the_process(kill_kit, eng
 # contract: H1, M6
 @mostly_slow("sqlite")
 def test_a_repeatedly_crashing_loop_exits_with_code_1(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    """Four ends are survived; what is in work at the fifth is finished, and nothing more is started."""
+    """Four ends are survived; what is in flight at the fifth is finished, and nothing more is started."""
     kit = kill_kit(
         """
     from rowlock.worker.runtime import fault_points as faults

@@ -137,13 +137,13 @@ def test_the_foundations_hold(
         rows.add(queue, {"id": 1})
     with engine.begin() as conn:
         ids = [kit.module.work.using(conn, key=text).enqueue(text).id for text in TEXTS]
-    in_work = len(QUEUES) + len(TEXTS)
+    in_flight = len(QUEUES) + len(TEXTS)
 
     first = kit.start()
-    kit.wait_for("running", in_work)
+    kit.wait_for("running", in_flight)
     first.kill()
     second = kit.start()  # it holds two rows while it waits for the leases, which outlast the idle timeouts
-    again = kit.wait_for("running", 2 * in_work, timeout=90)[in_work:]
+    again = kit.wait_for("running", 2 * in_flight, timeout=90)[in_flight:]
     assert sorted(each.attempt for each in again) == [1, 2, 2, 2, 2]  # a row lock spends no attempt
     kit.release("running")
     app = kit.module.app

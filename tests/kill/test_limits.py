@@ -94,7 +94,7 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
             killed[victim.pid] = time.time()
             workers.append(kit.start())
         elif what < 0.2:
-            workers[0].term()  # what is in work may end, and the rest goes back
+            workers[0].term()  # what is in flight may end, and the rest goes back
             workers.append(kit.start())
             workers.pop(0).wait()
         elif what < 0.3:

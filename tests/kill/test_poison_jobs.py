@@ -14,7 +14,7 @@ WORK = """
 def work(ctx: Context) -> None:
     note("start", ctx)
     open(f"begun-{ctx.id}", "w").close()
-    if ctx.id == 4:  # it dies when all its neighbours are in work, and from then on at once
+    if ctx.id == 4:  # it dies when all its neighbours are in flight, and from then on at once
         while len([name for name in os.listdir() if name.startswith("begun-")]) < 9:
             time.sleep(0.01)
         open("died", "w").close()
@@ -40,7 +40,7 @@ FORMS = {"lease": "Lease(90)", "row lock": "RowLock()", "advisory lock": 'Adviso
 def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     kill_kit, engine: sa.Engine, dialect: str, held: str
 ) -> None:
-    """Nine records in work at once; each may be tried three times."""
+    """Nine records in flight at once; each may be tried three times."""
     if held == "row lock" and dialect == "sqlite":
         pytest.skip("C1: SQLite has no row locks")
     source = WORK + JOB if held == "jobs" else TABLES + WORK + ROWS.format(form=FORMS[held], lease=held == "lease")

@@ -256,8 +256,8 @@ BUGS: list[Mutant] = [
         Change(f"{STORE}/jobs/capacity.py", "db: SqlContext) -> None:", "db: SqlContext, queue=None) -> None:"),
         Change(
             f"{STORE}/jobs/capacity.py",
-            "in in_work(conn, db):",
-            "in (each for each in in_work(conn, db) if queue in (None, each.queue)):",
+            "in in_flight(conn, db):",
+            "in (each for each in in_flight(conn, db) if queue in (None, each.queue)):",
         ),
         Change(f"{STORE}/jobs/limited.py", "Capacity(conn, db)", "Capacity(conn, db, scope.queue)"),
     ),
@@ -270,9 +270,9 @@ BUGS: list[Mutant] = [
         Change(f"{FEATURES}/debounce/call.py", "milliseconds=self.request.debounce_ms or 0", "milliseconds=0"),
     ),
     bug(
-        "direct: a statement is sent again after its connection broke",
+        "fast path: a statement is sent again after its connection broke",
         Change(
-            f"{STORE}/driver/direct.py",
+            f"{STORE}/driver/fast_path.py",
             "        _raise(conn, error, query.sql, cursor)\n",
             "        try:\n"
             "            _raise(conn, error, query.sql, cursor)\n"

@@ -73,11 +73,11 @@ def test_a_claim_behind_blocked_groups_reads_each_row_a_few_times(
 
     later = datetime.now(UTC) + timedelta(hours=1)
     is_head = mail.table.c.id <= groups
-    for head in ("delayed", "retrying", "in work"):
+    for head in ("delayed", "retrying", "in flight"):
         with ExitStack() as stack:
             hand = stack.enter_context(Hand(mail, fifo=True))
             mail.update(is_head, run_at=later, attempt=2 if head == "retrying" else 1)
-            if head == "in work":
+            if head == "in flight":
                 mail.update(mail.table.c.id == 1, run_at=None)
                 holder = hand if hand.is_all else stack.enter_context(Hand(mail, fifo=True))
                 assert [record.id for record in holder.take()] == [1]

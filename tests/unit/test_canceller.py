@@ -38,5 +38,5 @@ async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.Monkey
     with pytest.raises(EnoughError):
         await Canceller(db, guard, held, poll_s=0.25).run()
     assert slept == [0.25] * 4
-    assert db.called("cancels_of_running") == [([1, 2],)] * 2  # and nothing is read while nobody is in work
+    assert db.called("cancels_of_running") == [([1, 2],)] * 2  # and nothing is read while no job is in flight
     assert told == [2, 2]

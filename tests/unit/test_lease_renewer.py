@@ -43,7 +43,7 @@ def none_lost(_pairs: Any) -> set[int]:
 
 
 class Renewals:
-    """Attempts in work whose leases are as old as the test says."""
+    """Attempts in flight whose leases are as old as the test says."""
 
     def __init__(self, **answers: Any) -> None:
         jobs, self.job, self.go_on = group()

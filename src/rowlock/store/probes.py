@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import TextClause, text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.driver.direct import fetch
+from rowlock.store.driver.fast_path import fetch
 from rowlock.store.qualify import qualified
 from rowlock.store.sql_context import SqlContext
 

@@ -20,7 +20,7 @@ from rowlock.model.log import log
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.interrupts import abort
 from rowlock.store.driver.round_trip import RoundTrip
@@ -189,13 +189,13 @@ class SqlContext:
         if self.pooler:
             self.dialect.connector.begin_pooled(conn, self._lock_timeout_ms())
         elif not scripted:
-            direct.execute(conn, self.dialect.begin, ())
+            fast_path.execute(conn, self.dialect.begin, ())
         conn.info[JOINED] = True
         try:
             self.dialect.connector.after_begin(conn, self, own=True)
             yield
             if not scripted:
-                direct.execute(conn, "COMMIT", ())
+                fast_path.execute(conn, "COMMIT", ())
         except BaseException as error:
             if conn.invalidated or conn.closed:
                 raise

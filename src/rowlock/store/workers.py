@@ -104,12 +104,12 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     rows = _rows(conn, db, select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
     found = ROW_FORMAT.read(db, rows)
     hint = db.dialect.index_hints.by_state.get("running", "")
-    in_work = text(
+    in_flight = text(
         f"SELECT claimed_by, job, count(*) AS jobs FROM rowlock_job {hint}"
         " WHERE state = 'running' GROUP BY claimed_by, job"
     )
     running: dict[str, dict[str, int]] = {row.name: {} for row, _ in found}
-    for row in fetch(conn, in_work):
+    for row in fetch(conn, in_flight):
         if row.claimed_by in running:
             running[row.claimed_by][row.job] = int(row.jobs)
     return [

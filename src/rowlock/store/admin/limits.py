@@ -19,7 +19,7 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import DbCall, On, Operation
-from rowlock.store.jobs.capacity import in_work, read_numbers
+from rowlock.store.jobs.capacity import in_flight, read_numbers
 from rowlock.store.sql_context import SqlContext, database_now
 
 
@@ -85,7 +85,7 @@ def _is_of(name: ColumnElement[str], limit: str) -> ColumnElement[bool]:
 
 def list_(conn: Connection, db: SqlContext) -> tuple[LimitInfo, ...]:
     """Return the limits that workers have declared, sorted by name."""
-    counts = Counter((each.limit or "").partition(":")[0] for each in in_work(conn, db))
+    counts = Counter((each.limit or "").partition(":")[0] for each in in_flight(conn, db))
     return tuple(
         LimitInfo(
             name,

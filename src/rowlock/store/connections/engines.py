@@ -31,7 +31,7 @@ from rowlock.store.connections.targets import Target, given_engines
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.dialects.connector import EngineRecipe
 from rowlock.store.driver import sockets
-from rowlock.store.driver.direct import OWN
+from rowlock.store.driver.fast_path import OWN
 from rowlock.store.driver.interrupts import close_briefly, guard, interrupt_in
 from rowlock.store.driver_errors import connect_error, unavailable
 from rowlock.store.qualify import qualify_engine

@@ -55,7 +55,7 @@ class WorkerConnections(LoopEngine):
             conn.close()
             raise
         self.pool.note_answer(monotonic() - asked_at)  # with the connection's check, which may be the only request
-        # Only the statements of `direct.py` leave no state in SQLAlchemy. Any other begins its transaction.
+        # Only the statements of `fast_path.py` leave no state in SQLAlchemy. Any other begins its transaction.
         is_clean = not (conn.in_transaction() or conn.invalidated or conn.closed)
         if self._keeps_one and is_clean and self._kept is None and not self.pool.is_wanted:
             conn.info[USED_AT] = monotonic()

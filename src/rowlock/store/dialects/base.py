@@ -27,7 +27,7 @@ from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.dialects.time_zones import PostgreSQLTimeZones, TimeZones
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.types import (
     HOLD_IS_KNOWN,
     IS_ORDERED,
@@ -135,7 +135,7 @@ class Dialect(ABC):
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
         statement = claim_queries.levels(len(wait_keys), self.scan_now(db), bookmarks=bool(scope.bookmarks))
-        for row in direct.fetch(conn, statement, claim_queries.parameters(db, scope, wait_keys) | {"after": after}):
+        for row in fast_path.fetch(conn, statement, claim_queries.parameters(db, scope, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 
@@ -207,7 +207,7 @@ class Dialect(ABC):
         params = claim_queries.parameters(db, scope, limits)
         params |= {f"limit{n}": limit for n, limit in enumerate(limits.values())}
         by_key: dict[str, list[Candidate]] = {}
-        for row in direct.fetch(conn, statement, params):
+        for row in fast_path.fetch(conn, statement, params):
             by_key.setdefault(row.wait_key, []).append(row)
         front: list[Candidate] = []
         for key, rows in by_key.items():
@@ -253,7 +253,7 @@ class Dialect(ABC):
                 break
             priority = levels[-1].priority
             params = claim_queries.parameters(db, scope, [wait_key])
-            due += direct.fetch(conn, statement, params | {"priority": priority, "limit0": limit - len(due)})
+            due += fast_path.fetch(conn, statement, params | {"priority": priority, "limit0": limit - len(due)})
         return due
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.types import cached_text
 
 Settings = Mapping[str, str]
@@ -52,5 +52,5 @@ def _swap(conn: Connection, settings: Settings, *, local: bool) -> Settings:
     reads = ", ".join(f"current_setting('{name}') AS {name}" for name in settings)
     writes = ", ".join(f"set_config('{name}', :{name}, {local})" for name in settings)
     statement = f"WITH previous AS MATERIALIZED (SELECT {reads}) SELECT previous.*, {writes} FROM previous"
-    [row] = direct.fetch(conn, cached_text(statement), settings)
+    [row] = fast_path.fetch(conn, cached_text(statement), settings)
     return {name: getattr(row, name) for name in settings}

@@ -20,7 +20,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from rowlock.store.driver import direct, sockets
+from rowlock.store.driver import fast_path, sockets
 
 T = TypeVar("T")
 GRACE_S = 1.0
@@ -158,7 +158,7 @@ def _on_error(context: ExceptionContext) -> BaseException | None:
     if error is None:
         return None
     if wrapper is not None and not isinstance(wrapper, DBAPIError):  # nothing was sent yet
-        is_rowlocks = direct.OWN in conn.get_execution_options() or conn in _joined
+        is_rowlocks = fast_path.OWN in conn.get_execution_options() or conn in _joined
         return error if is_rowlocks and not isinstance(error, _BAD_VALUE) else None
     if raw is not None and (not isinstance(error, _BAD_VALUE) or _may_be_busy(conn, raw, error)):
         context.is_disconnect = True

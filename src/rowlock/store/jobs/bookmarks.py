@@ -20,7 +20,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.claim_queries import parameters
 from rowlock.store.dialects.postgresql.queries import FULL_READ
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.lease_clock import monotonic
@@ -103,7 +103,7 @@ class Bookmarks:
             "index": db.dialect.in_schema(db, "rowlock_job_due"),
             "min_age_ms": LATE_COMMIT_MS,
         }
-        return direct.fetch(conn, cached_text(FULL_READ), parameters(db, scope) | params)
+        return fast_path.fetch(conn, cached_text(FULL_READ), parameters(db, scope) | params)
 
 
 def _short_interval_s(db: SqlContext, took_s: float) -> float:

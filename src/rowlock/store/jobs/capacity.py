@@ -20,7 +20,7 @@ from rowlock.model.durations import MAX_DELAY, humanize, whole_ms
 from rowlock.model.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import cached_text
@@ -39,13 +39,13 @@ class RunningJob(NamedTuple):
     limit: str | None
 
 
-def in_work(conn: Connection, db: SqlContext) -> list[RunningJob]:
+def in_flight(conn: Connection, db: SqlContext) -> list[RunningJob]:
     """Return the running records that have a lock or a limit."""
     hint = db.dialect.index_hints.by_state.get("running", "")
     statement = cached_text(f"""
 SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint}
  WHERE {db.dialect.is_holder()}""")
-    return list(map(RunningJob._make, direct.fetch(conn, statement, {})))
+    return list(map(RunningJob._make, fast_path.fetch(conn, statement, {})))
 
 
 class LimitValues(NamedTuple):
@@ -84,11 +84,11 @@ class Capacity:
     def __init__(self, conn: Connection, db: SqlContext) -> None:
         self._conn = conn
         self._db = db
-        self._in_work: Counter[tuple[str, str | None]] = Counter()
+        self._in_flight: Counter[tuple[str, str | None]] = Counter()
         self._queues: defaultdict[tuple[str, str | None], set[str]] = defaultdict(set)
         self._starts: dict[str, tuple[int, Any]] = {}
         """For each rate limit: the number of starts in the current window, and when the oldest one expires."""
-        for each in in_work(conn, db):
+        for each in in_flight(conn, db):
             self.reserve(each.queue, each.lock, each.limit)
 
     @cached_property
@@ -119,11 +119,11 @@ class Capacity:
 
     def left(self, lock: str | None, limit: str | None) -> int:
         """Return how many more records with this lock and limit can start."""
-        left = NO_LIMIT if lock is None else 1 - self._in_work["lock", lock]
+        left = NO_LIMIT if lock is None else 1 - self._in_flight["lock", lock]
         if limit is not None:
             numbers = self._values_of(limit)
             if numbers.concurrency is not None:
-                left = min(left, numbers.concurrency - self._in_work["limit", limit])
+                left = min(left, numbers.concurrency - self._in_flight["limit", limit])
             if numbers.rate is not None:
                 left = min(left, numbers.rate - self._starts[limit][0])
         return max(left, 0)
@@ -134,7 +134,7 @@ class Capacity:
         if self.left(None, limit):
             return None
         numbers = self._values_of(limit)
-        running = self._in_work["limit", limit]
+        running = self._in_flight["limit", limit]
         if numbers is _UNKNOWN:
             return "no worker that declares it has started yet"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
@@ -149,7 +149,7 @@ class Capacity:
 
     def take(self, lock: str | None, limit: str | None, number: int = 1) -> None:
         """Count a starting job against its lock and limit. Pass -1 to undo that."""
-        self._in_work.update({("lock", lock): number, ("limit", limit): number})
+        self._in_flight.update({("lock", lock): number, ("limit", limit): number})
         if limit in self._starts:
             self._starts[limit] = (self._starts[limit][0] + number, self._starts[limit][1])
 

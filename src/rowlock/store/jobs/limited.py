@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.jobs import ordering
 from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
@@ -41,7 +41,7 @@ NEXT_WAIT_LIST = "SELECT opens_at FROM rowlock_wait_list WHERE queue = :queue OR
 
 def peek(conn: Connection, db: SqlContext, scope: ClaimScope) -> Peek:
     """Return whether a wait list has runnable jobs or needs a reservation, else when to poll again. Takes no lock."""
-    if not direct.fetch(conn, cached_text(NEXT_WAIT_LIST), {"queue": scope.queue}):
+    if not fast_path.fetch(conn, cached_text(NEXT_WAIT_LIST), {"queue": scope.queue}):
         return Peek(due=False, wait=None)
     now = database_now(conn, db)
     lists = WaitLists(conn, db, scope, Capacity(conn, db))

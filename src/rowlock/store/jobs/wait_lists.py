@@ -24,7 +24,7 @@ from rowlock.model.batched import batched
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.capacity import NEVER, Capacity
 from rowlock.store.row_format import RowFormat
@@ -105,7 +105,9 @@ class WaitLists:
 SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_since FROM rowlock_wait_list
  WHERE queue = :queue AND opens_at <= {db.dialect.scan_now(db)} AND {NOT_PAUSED} ORDER BY opens_at LIMIT :limit""")
         while True:
-            rows = direct.fetch(self._conn, statement, {"queue": self._scope.queue, "limit": limit} | db.now_params())
+            rows = fast_path.fetch(
+                self._conn, statement, {"queue": self._scope.queue, "limit": limit} | db.now_params()
+            )
             known = [row for row in rows if (row.job, row.fingerprint) in self._scope.versions.lease_ms]
             capacity.look_up(row.limit_name for row in known)
             if len(rows) < limit or sum(capacity.left(row.lock_name, row.limit_name) > 0 for row in known) > MAX_LISTS:
@@ -123,7 +125,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
    AND w.waiting_since <= {dialect.plus_ms(now, f"-{RESERVATION_DELAY_MS}")} AND w.queue <> :queue
    AND NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = w.queue)
    AND {_has_jobs(self._db)}""")
-        others = direct.fetch(self._conn, statement, {"queue": queue} | self._db.now_params())
+        others = fast_path.fetch(self._conn, statement, {"queue": queue} | self._db.now_params())
         capacity.look_up(other.limit_name for other in others)
         reserved = [row for row in own if row.waiting_since and capacity.left(row.lock_name, row.limit_name)]
         for other in sorted(others, key=lambda other: (other.waiting_since, other.queue)):

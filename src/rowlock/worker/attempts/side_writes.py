@@ -3,7 +3,7 @@
 A change that such a session has certainly lost fails the attempt. Other unsaved changes get a warning, and so do all
 writes. A Core connection isn't watched: it is the way to write separately on purpose.
 
-Don't listen on `Engine`, which slows down Rowlock's own statements (`direct.py`), or for `do_orm_execute`, which breaks
+Don't listen on `Engine`, which slows down Rowlock's statements (`fast_path.py`), or for `do_orm_execute`, which breaks
 `yield_per` with `selectinload` on SQLAlchemy 2.0. A listener for each loaded row would slow all queries by a quarter.
 A context variable keeps other jobs and web requests out of sight.
 """

@@ -121,9 +121,9 @@ class ProcessLockedRows:
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Dead-letter the rows without attempts left, except those still running their last attempt."""
-        in_work = self.queue.running_ids()
+        in_flight = self.queue.running_ids()
         with db.transaction(conn):
-            rows = [row for row in candidates.lock_exhausted(conn, db, self.queue, limit) if row.rl_id not in in_work]
+            rows = [row for row in candidates.lock_exhausted(conn, db, self.queue, limit) if row.rl_id not in in_flight]
             return moved(conn, db, self.queue, rows)
 
 

@@ -58,7 +58,7 @@ class TableQueue:
         self._roles = subscription.table._definition.roles
         self._db = db
         self._held: Collection[str] = ()
-        self._in_work: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
+        self._in_flight: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
         self.statements = Statements()
         self._units: dict[str, timedelta] = {}
         self.delays = MemoryDelays(
@@ -294,23 +294,23 @@ class TableQueue:
 
     def note(self, token: str, id_: Any, values: tuple[Values | None, ...]) -> None:
         """Remember that a record was claimed with this token."""
-        self._in_work[token] = (id_, values)
+        self._in_flight[token] = (id_, values)
 
     def is_running(self, token: str) -> bool:
         """Return whether this claim's record is held, or was claimed since the last call of `to_skip`."""
-        return token in self._in_work or token in self._held
+        return token in self._in_flight or token in self._held
 
     def running_ids(self) -> set[Any]:
         """Return the ids that were running at the last call of `to_skip`, or were claimed since."""
-        return {id_ for id_, _ in list(self._in_work.values())}
+        return {id_ for id_, _ in list(self._in_flight.values())}
 
     def to_skip(self, tokens: Collection[str]) -> Skip:
         """Return the rows that the next claim must skip: delayed, running, or sharing a key with a running row."""
         self._held = tokens
         skip = Skip(self.delays.ids(), [set[Values]() for _ in self.mutex_keys])
-        for token in [token for token in list(self._in_work) if token not in tokens]:
-            del self._in_work[token]
-        for id_, values in list(self._in_work.values()):
+        for token in [token for token in list(self._in_flight) if token not in tokens]:
+            del self._in_flight[token]
+        for id_, values in list(self._in_flight.values()):
             skip.ids.add(id_)
             for value, there in zip(values, skip.mutex_keys, strict=True):
                 if value is not None:

@@ -20,7 +20,7 @@ from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.mysql import queries as sql
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     READY,
@@ -61,7 +61,7 @@ class ClaimHooks(Dialect):
         page = 1
         while behind:
             params = parameters(db, scope, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
-            rows = direct.fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
+            rows = fast_path.fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
             behind = {row.wait_key: behind[row.wait_key] for row in rows}
             for row in sorted(rows, key=lambda row: (row.priority, row.wait_us)):
                 if row.wait_key in behind and row.priority > behind[row.wait_key]:
@@ -196,11 +196,11 @@ def _claimed(rows: Sequence[Any], scope: ClaimScope, nonce: str) -> list[Claimed
     ]
 
 
-def run(conn: Connection, statement: str, params: Mapping[str, Any]) -> direct.Result:
+def run(conn: Connection, statement: str, params: Mapping[str, Any]) -> fast_path.Result:
     """Run a statement without compiling it in SQLAlchemy. Its inlined ids make it different each time."""
-    return direct.execute(conn, *sql.bound(statement, params))
+    return fast_path.execute(conn, *sql.bound(statement, params))
 
 
-def run_all(conn: Connection, statements: Sequence[str], params: Mapping[str, Any]) -> list[direct.Result]:
+def run_all(conn: Connection, statements: Sequence[str], params: Mapping[str, Any]) -> list[fast_path.Result]:
     """Run several statements like `run`, in one round trip if the connection allows it."""
-    return direct.execute_all(conn, [sql.bound(statement, {})[0] for statement in statements], params)
+    return fast_path.execute_all(conn, [sql.bound(statement, {})[0] for statement in statements], params)

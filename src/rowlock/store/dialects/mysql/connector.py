@@ -16,7 +16,7 @@ from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
-from rowlock.store.driver.direct import OWN
+from rowlock.store.driver.fast_path import OWN
 from rowlock.store.types import DialectContext
 
 _LIMITED = "rowlock_limited"

@@ -18,7 +18,7 @@ from rowlock.store.dialects.enqueue import EnqueueHooks, deleting_on_error
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.driver.interrupts import interrupt_in
 from rowlock.store.types import DialectContext, Found, KeyedJob, NewJob
 
@@ -57,7 +57,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 half = count // 2
                 return self.insert(conn, db, rows[:half]) | self.insert(conn, db, rows[half:])
         try:
-            result = direct.execute(conn, statement + self.returning, params | db.now_params())
+            result = fast_path.execute(conn, statement + self.returning, params | db.now_params())
         except DBAPIError as error:
             # Use a plain INSERT. IGNORE would hide other errors, and ON DUPLICATE KEY would lock the existing job.
             if server.code(error) == server.DUPLICATE:

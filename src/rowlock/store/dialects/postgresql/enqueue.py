@@ -15,7 +15,7 @@ from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.catalog import installation_id
 from rowlock.store.dialects.postgresql.key_locks import NEEDS_SAVEPOINT, KeyLocks, insert_within
 from rowlock.store.dialects.postgresql.notifications import channel_of
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.types import (
     EXTRA_COLUMNS,
     DialectContext,
@@ -59,7 +59,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
                 made = self._insert_and_notify(conn, statement, params)
             else:
-                made = direct.fetch(conn, cached_text(statement, "nonce", "id"), params)
+                made = fast_path.fetch(conn, cached_text(statement, "nonce", "id"), params)
             db.notify_throttle.inserted([row.id for row in made])
         return {row.nonce: row.id for row in made}
 
@@ -86,7 +86,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return db.notify_throttle.inserting(due if notifies else (), autocommit=autocommit)
 
     def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
-        return direct.fetch(conn, cached_text(statement + sql.AND_NOTIFY, "nonce", "id", "count"), params)
+        return fast_path.fetch(conn, cached_text(statement + sql.AND_NOTIFY, "nonce", "id", "count"), params)
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         rows = fetch(conn, cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})

@@ -20,7 +20,7 @@ from rowlock.store.dialects.sqlite.errors import SQLiteErrors
 from rowlock.store.dialects.sqlite.file import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
 from rowlock.store.dialects.time_zones import TimeZones
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
     PARAMETERS,
@@ -95,7 +95,7 @@ class SQLite(Dialect):
         while part := list(islice(ids, min(limit - len(claimed), self.max_batch))):
             room = sql.places(len(part))
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
-            for row in direct.execute(conn, sql.take(room, len(given)), params | named).rows:
+            for row in fast_path.execute(conn, sql.take(room, len(given)), params | named).rows:
                 waited = (now - from_text(row.run_at)).total_seconds()
                 record = claimed_from(row, scope, token=row.token, waited=waited, leased_at=leased_at)
                 if row.covering_ms > record.lease_ms:
@@ -113,7 +113,7 @@ class SQLite(Dialect):
             names = [name for name in PARAMETERS if f"{{{name}}}" in assignments]
             first = records[0]
             if all(record[name] == first[name] for record in records[1:] for name in names):
-                return {row.id for row in direct.execute(conn, *sql.fenced(assignments, records, now)).rows}
+                return {row.id for row in fast_path.execute(conn, *sql.fenced(assignments, records, now)).rows}
             each = sql.fenced_each(assignments)
             return {one["id"] for one in records if conn.exec_driver_sql(each, {**one, "rl_now": now}).rowcount}
 

@@ -12,7 +12,7 @@ from rowlock.model.batched import batched
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks, deleting_on_error
 from rowlock.store.dialects.sqlite import queries as sql
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.types import (
     HOLDS_KEY,
     DialectContext,
@@ -58,7 +58,7 @@ class SQLiteEnqueue(DialectPart, EnqueueHooks):
         ]
         statement = sql.insert(one=len(rows) == 1, extras=extras)
         if len(rows) == 1:
-            return {made.nonce: made.id for made in direct.execute(conn, statement, params[0]).rows}
+            return {made.nonce: made.id for made in fast_path.execute(conn, statement, params[0]).rows}
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
         # Check the nonces, because another process may write before the first of these rows.
         own = "FROM rowlock_job WHERE id > ? AND nonce BETWEEN ? AND ?"

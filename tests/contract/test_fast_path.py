@@ -16,7 +16,7 @@ from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.model.settlement import success
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.driver import direct
+from rowlock.store.driver import fast_path
 from rowlock.store.jobs.claim import peek, settle_and_claim
 from rowlock.store.jobs.renew import renew
 from rowlock.store.jobs.settle import settle
@@ -32,7 +32,7 @@ ONE = sa.text("SELECT 1 AS one")
 
 @pytest.fixture
 def executed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The statements that SQLAlchemy executes. A listener would turn the short way off."""
+    """The statements that SQLAlchemy executes. A listener would turn the fast path off."""
     seen: list[str] = []
     original = sa.Connection._execute_context
 
@@ -86,10 +86,10 @@ def test_a_callers_connection_and_a_listener_get_sqlalchemy(
 ) -> None:
     # contract: C7
     with engine.connect() as conn:
-        assert direct.fetch(conn, ONE, {})[0].one == 1
+        assert fast_path.fetch(conn, ONE, {})[0].one == 1
     assert executed[-1] == ONE.text
     with statements(table.db.engine()) as sent:
-        assert table.db.run(lambda conn, _: direct.execute(conn, "SELECT 2 AS two", ())).rows[0].two == 2
+        assert table.db.run(lambda conn, _: fast_path.execute(conn, "SELECT 2 AS two", ())).rows[0].two == 2
     assert sent == ["SELECT 2 AS two"]
 
 
@@ -97,9 +97,9 @@ async def test_errors_are_translated_and_hide_their_parameters(database: Databas
     # contract: K2, S6
     async with opened(database.url) as db:
         with pytest.raises(NotMigrated):
-            await db.aread(lambda conn, _: direct.fetch(conn, sa.text("SELECT id FROM rowlock_nothing"), {}))
+            await db.aread(lambda conn, _: fast_path.fetch(conn, sa.text("SELECT id FROM rowlock_nothing"), {}))
         with pytest.raises(sa.exc.DBAPIError) as raised:
-            db.run(lambda conn, _: direct.fetch(conn, sa.text("SELECT no_such_column, :value"), {"value": "S3CR3T"}))
+            db.run(lambda conn, _: fast_path.fetch(conn, sa.text("SELECT no_such_column, :value"), {"value": "S3CR3T"}))
         assert "S3CR3T" not in str(raised.value)
 
 
@@ -111,14 +111,14 @@ async def test_a_lost_connection_ends_its_transaction(proxy: Proxy) -> None:
             proxy.mode("reset")
             proxy.mode("pass")
             with pytest.raises((sa.exc.DBAPIError, OSError)):
-                direct.fetch(conn, ONE, {})
+                fast_path.fetch(conn, ONE, {})
             assert conn.invalidated
-            direct.fetch(conn, ONE, {})  # a new connection would be outside the transaction
+            fast_path.fetch(conn, ONE, {})  # a new connection would be outside the transaction
 
     async with opened(proxy.url) as db:
         with pytest.raises(DatabaseUnavailable):
             db.run(go_on_regardless)
-        assert db.run(lambda conn, _: direct.fetch(conn, ONE, {})) == [(1,)]
+        assert db.run(lambda conn, _: fast_path.fetch(conn, ONE, {})) == [(1,)]
 
 
 @pytest.mark.databases("postgresql", reason="K2: only there, a prepared statement depends on the columns' types")
@@ -129,12 +129,12 @@ async def test_a_changed_column_type_fails_a_statement_only_once(database: Datab
     with engine.begin() as conn:
         conn.exec_driver_sql("CREATE TABLE probe AS SELECT 1 AS n")
     async with opened(database.url) as db:
-        await db.aread(lambda conn, _: direct.fetch(conn, read, {}))
+        await db.aread(lambda conn, _: fast_path.fetch(conn, read, {}))
         with engine.begin() as conn:
             conn.exec_driver_sql("ALTER TABLE probe ALTER n TYPE bigint")
         with pytest.raises(sa.exc.NotSupportedError):
-            await db.aread(lambda conn, _: direct.fetch(conn, read, {}))
-        assert await db.aread(lambda conn, _: direct.fetch(conn, read, {})) == [(1,)]
+            await db.aread(lambda conn, _: fast_path.fetch(conn, read, {}))
+        assert await db.aread(lambda conn, _: fast_path.fetch(conn, read, {})) == [(1,)]
 
 
 @MYSQL
@@ -184,7 +184,7 @@ async def test_a_listener_sees_a_script_and_a_failure_undoes_it(table: JobTable)
     def fail_halfway(conn: sa.Connection, _: Store) -> None:
         with db.transaction(conn, scripted=True):
             change = "UPDATE rowlock_job SET priority = %(priority)s"
-            direct.execute_all(conn, ["BEGIN", change, "SELECT no_such_column", "COMMIT"], {"priority": 7})
+            fast_path.execute_all(conn, ["BEGIN", change, "SELECT no_such_column", "COMMIT"], {"priority": 7})
 
     with pytest.raises(sa.exc.DBAPIError, match="no_such_column"):
         await db.arun(fail_halfway)
@@ -223,13 +223,13 @@ async def test_a_claim_works_where_several_statements_are_refused(table: JobTabl
     assert table.states() == ["succeeded", "running", "running"]
 
 
-async def test_a_chaos_run_cuts_statements_on_the_short_way(migrated_database: Database, executed: list[str]) -> None:
+async def test_a_chaos_run_cuts_statements_on_the_fast_path(migrated_database: Database, executed: list[str]) -> None:
     async with opened(migrated_database.url) as db:
-        await db.arun(lambda conn, _: direct.fetch(conn, ONE, {}))
+        await db.arun(lambda conn, _: fast_path.fetch(conn, ONE, {}))
         executed.clear()
         with (
             cut_statements(str(migrated_database.url), lambda sql: sql == ONE.text),
             pytest.raises(DatabaseUnavailable),
         ):
-            await db.arun(lambda conn, _: direct.fetch(conn, ONE, {}))
+            await db.arun(lambda conn, _: fast_path.fetch(conn, ONE, {}))
     assert ONE.text not in executed
