@@ -15,8 +15,8 @@ from rowlock import App, State
 from rowlock.store import schema
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.jobs import bookmarks
-from rowlock.store.jobs.backlog import MIN_BACKLOG
 from rowlock.store.jobs.leases import JobLeases
+from rowlock.store.jobs.unknown_backlog import MIN_BACKLOG
 from rowlock.store.protocols import Skip
 from rowlock.store.types import LIMITED, Backlogs
 from rowlock.worker.database_worker import DatabaseWorker

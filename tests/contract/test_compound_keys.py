@@ -47,7 +47,7 @@ from rowlock.store.admin.failures import failures
 from rowlock.store.dialects.base import digest
 from rowlock.store.dialects.mysql import server
 from rowlock.store.feature import Attached
-from rowlock.store.jobs import backlog, known_jobs, limited, renew
+from rowlock.store.jobs import known_jobs, limited, renew, unknown_backlog
 from rowlock.store.jobs.settle import settle
 from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.types import LIMITED, JobVersion, VersionSet
@@ -387,7 +387,7 @@ def test_a_claim_needs_the_name_and_the_fingerprint_in_its_own_set(
 ) -> None:
     # contract: S7
     for min_backlog in (100, 1):  # behind a backlog, claims have other statements
-        monkeypatch.setattr(backlog, "MIN_BACKLOG", min_backlog)
+        monkeypatch.setattr(unknown_backlog, "MIN_BACKLOG", min_backlog)
         table.clock.move(hours=1)
         ids = [table.add(**version._asdict()) for version in VERSIONS]
         for own, (job, fingerprint) in zip(ids, VERSIONS, strict=True):

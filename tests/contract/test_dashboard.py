@@ -21,8 +21,8 @@ from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare
 from rowlock.store.history import Counters, add
 from rowlock.store.workers import write_alive
+from rowlock.web.authentication import TokenGuard
 from rowlock.web.dashboard import dashboard
-from rowlock.web.guards import TokenGuard
 from support.crawler import targets_in
 from support.jobtable import JobTable
 from support.visitor import ADA, EVE, Visitor, by_name

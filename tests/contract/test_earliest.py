@@ -19,7 +19,7 @@ from rowlock.store import schema
 from rowlock.store.admin.counts import OTHERS, survey
 from rowlock.store.admin.ordered_backlog import startable_backlog
 from rowlock.store.admin.stalled import due_versions, parked_jobs
-from rowlock.store.jobs import backlog, sagas
+from rowlock.store.jobs import sagas, unknown_backlog
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.probes import Probe, seconds_until_work
@@ -72,7 +72,7 @@ def test_a_poll_waits_for_the_earliest_job_or_wait_list(table: JobTable) -> None
 def test_a_poll_behind_unknown_jobs_waits_for_the_earliest_own(
     table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: K3
-    monkeypatch.setattr(backlog, "MIN_BACKLOG", 1)
+    monkeypatch.setattr(unknown_backlog, "MIN_BACKLOG", 1)
     table.add(job="unknown")
     for job, hours in zip("abcd", HOURS, strict=True):
         table.add(job=job, run_at=NOON + hours * HOUR)

@@ -15,7 +15,7 @@ from rowlock import App
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.driver import fast_path
 from support.databases import Database
 from support.live import Live

@@ -28,7 +28,7 @@ from rowlock.model.progress import checked_progress
 from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State, success
 from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import attachments, history, workers
-from rowlock.store.admin import forms, limits, logins
+from rowlock.store.admin import limits, logins, one_time_forms
 from rowlock.store.feature import Attached
 from rowlock.store.jobs import known_jobs, renew, rescue, wait_lists
 from rowlock.store.jobs.cancel_requests import apply_cancels
@@ -164,7 +164,7 @@ def upkeep(s: Scene) -> None:
         run(history.add, {("default", job): history.Counters(1) for job in "ab"})
         run(logins.add, "cookie", "ada", HOUR)
         run(logins.delete, "cookie")
-        run(forms.use, "form")
+        run(one_time_forms.use, "form")
 
 
 @scenario

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from rowlock.demo import OWN, page, proof, reading
+from rowlock.demo import OWN, markdown_reader, page, proof
 from support.cli import Result, commands
 
 SOURCE = {
@@ -159,8 +159,8 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("text")
     (tmp_path / "binary.md").write_bytes(b"# \xff\x00 `code` and [a link](x)")
-    (tmp_path / "large.md").write_bytes(b"x" * (reading.MAX_BYTES + 1))
-    found, notes = reading.stories([tmp_path])
+    (tmp_path / "large.md").write_bytes(b"x" * (markdown_reader.MAX_BYTES + 1))
+    found, notes = markdown_reader.stories([tmp_path])
     assert {story.slug: story.title for story in found} == {
         "a-b": "A b",
         "a-b-2": "a-b",
@@ -171,7 +171,7 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
 
 
 def test_the_package_ships_sample_pages() -> None:
-    found, notes = reading.stories([OWN])
+    found, notes = markdown_reader.stories([OWN])
     assert len(found) >= 5
     assert notes == []
     assert all(story.body.startswith("# ") for story in found)

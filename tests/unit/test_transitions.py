@@ -22,7 +22,7 @@ def test_only_the_table_and_the_fast_statements_update_a_job() -> None:  # contr
     assert files_with(r"(?i)UPDATE\W+rowlock_job\b") == {
         "store/dialects/base.py",  # `update_jobs`
         *(f"store/dialects/{name}/queries.py" for name in ("postgresql", "citus", "mysql", "sqlite")),
-        "demo/play.py",  # damages a payload on purpose
+        "demo/scenario.py",  # damages a payload on purpose
     }
     assert files_with(r"\bTransition\(") == {"store/jobs/transitions.py"}
 

@@ -14,10 +14,10 @@ def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") 
     if "run" in given:  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
         SIGNALS.install()  # install early, so that a signal during the imports also exits cleanly
 
-    from rowlock.cli import failing
+    from rowlock.cli import error_exit
     from rowlock.cli.root import command
 
     if "--debug" in given:
         given.remove("--debug")  # allowed anywhere on the command line
-        failing.show_tracebacks()
+        error_exit.show_tracebacks()
     command(given, prog_name=prog_name)

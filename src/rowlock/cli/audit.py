@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import After, Limit
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.schemas import covering, table_in

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.jobs import note_unknown
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
@@ -272,7 +272,7 @@ def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:
 
 
 def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
-    from rowlock.features.steps.outstanding import protected
+    from rowlock.features.steps.outstanding_compensations import protected
 
     def skipped(name: str) -> int:
         ids = scope.databases[name].run(protected)

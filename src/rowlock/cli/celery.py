@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 from rowlock.model.validation import pluralize

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import celery, output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import ImportFailure, application, relative
 from rowlock.cli.options import Application
 from rowlock.model.validation import pluralize

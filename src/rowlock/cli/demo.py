@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.error_exit import CommandError, exit_on_error
 
 Input = Annotated[
     list[Path] | None,

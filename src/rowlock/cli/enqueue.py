@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, exit_on_error, print_error
+from rowlock.cli.error_exit import CommandError, exit_on_error, print_error
 from rowlock.cli.lookup import application_for, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Delay, Json, Priority, RunAt, parsed_run_at
 from rowlock.errors import ArgumentError, JobFailed

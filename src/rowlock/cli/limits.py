@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.schemas import AllSchemas, answer_in, confirm_all, covering, table_in
 

@@ -13,7 +13,7 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from rowlock.cli.failing import CommandError
+from rowlock.cli.error_exit import CommandError
 from rowlock.errors import ArgumentError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
 from rowlock.model.masking import mask_urls

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 

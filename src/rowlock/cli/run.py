@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 from rowlock.worker.runtime.forks import has_fork

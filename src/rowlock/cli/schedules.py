@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, exit_on_error
+from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.lookup import application, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.durations import humanize, parse_duration

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError
+from rowlock.cli.error_exit import CommandError
 from rowlock.cli.lookup import application
 from rowlock.model.validation import pluralize
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import application, program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 

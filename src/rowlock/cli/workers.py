@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 
 from rowlock.cli import output
-from rowlock.cli.failing import exit_on_error
+from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.schemas import covering

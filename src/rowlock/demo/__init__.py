@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from rowlock.demo.director import OWN, show, show_dashboard
+from rowlock.demo.runner import OWN, show, show_dashboard
 
 __all__ = ["OWN", "show", "show_dashboard"]

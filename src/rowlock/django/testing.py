@@ -14,7 +14,7 @@ from rowlock.errors import ArgumentError, KitError
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
 from rowlock.model.log import log
-from rowlock.testing import finding
+from rowlock.testing import job_matching
 from rowlock.testing.case import MAX_LIMIT
 from rowlock.testing.clock import FrozenClock, Parts
 
@@ -78,7 +78,7 @@ def enqueued(task: Any) -> list[Any]:
     Raises:
         KitError: `task` is something else, or this isn't called by a test.
     """
-    found = finding.of_job(_database(), _job_of(task))
+    found = job_matching.of_job(_database(), _job_of(task))
     return found if isinstance(task, Job) else [get_app().task_result(each.record.id) for each in found]
 
 

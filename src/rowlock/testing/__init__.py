@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rowlock.testing.case import Failure, TestApp
-    from rowlock.testing.finding import EnqueuedJob
     from rowlock.testing.handlers import context, fault
     from rowlock.testing.idempotent import assert_idempotent
+    from rowlock.testing.job_matching import EnqueuedJob
 else:
     _MODULES = {
-        "EnqueuedJob": "testing.finding",
+        "EnqueuedJob": "testing.job_matching",
         "Failure": "testing.case",
         "TestApp": "testing.case",
         "assert_idempotent": "testing.idempotent",

@@ -18,7 +18,7 @@ from rowlock.store.connections.caller import Binding
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.testing import routing
-from rowlock.testing.work import RunningAttempts
+from rowlock.testing.running_attempts import RunningAttempts
 from rowlock.worker.monitoring.events import Hooks
 from rowlock.worker.monitoring.metrics import Meter
 

@@ -11,7 +11,7 @@ from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import pluralize
 from rowlock.store.admin.records import JobRecord
-from rowlock.testing.finding import EnqueuedJob, JobMatcher
+from rowlock.testing.job_matching import EnqueuedJob, JobMatcher
 
 MAX_SHOWN = 10
 """The maximum number of items in each list of a message."""

@@ -35,12 +35,12 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.registry import in_current_schema, pick
 from rowlock.store.types import Clock
-from rowlock.testing import asserts, finding, live, routing, rows, sweeping
+from rowlock.testing import asserts, job_matching, live, routing, rows, sweeping
 from rowlock.testing.app_view import CaseAppView, app_view_of
 from rowlock.testing.clock import FrozenClock, Parts
 from rowlock.testing.databases import ConnectionDatabase, Engines, handler_pool_of, make_databases
-from rowlock.testing.finding import EnqueuedJob
-from rowlock.testing.work import RunningAttempts
+from rowlock.testing.job_matching import EnqueuedJob
+from rowlock.testing.running_attempts import RunningAttempts
 from rowlock.worker.worker import Worker
 
 T = TypeVar("T")
@@ -326,7 +326,7 @@ class TestApp:
         Raises:
             ArgumentError: `job` isn't a job of this application.
         """
-        return finding.of_job(self._of(job), job)
+        return job_matching.of_job(self._of(job), job)
 
     def steps(self, id: int, *, database: str | None = None) -> dict[str, StepInfo]:
         """Return a job's saved steps by name, oldest first, with their values as JSON.
@@ -373,12 +373,12 @@ class TestApp:
             AssertionError: Too few or too many match. The message shows the closest jobs.
         """
         db = self._of(job)
-        wanted = finding.wanted(job, where, key, queue, state)
-        found = finding.of_job(db, job)
+        wanted = job_matching.wanted(job, where, key, queue, state)
+        found = job_matching.of_job(db, job)
         matches = [record for record in found if not wanted.differences(record)]
         if len(matches) == count or (count is None and matches):
             return matches
-        raise AssertionError(asserts.wrong_number(job, wanted, count, found, finding.numbers(db), self.now))
+        raise AssertionError(asserts.wrong_number(job, wanted, count, found, job_matching.numbers(db), self.now))
 
     def refute_enqueued(
         self,
@@ -402,8 +402,8 @@ class TestApp:
             AssertionError: A job matches.
         """
         db = self._of(job)
-        wanted = finding.wanted(job, where, key, queue, state)
-        matches = [record for record in finding.of_job(db, job) if not wanted.differences(record)]
+        wanted = job_matching.wanted(job, where, key, queue, state)
+        matches = [record for record in job_matching.of_job(db, job) if not wanted.differences(record)]
         if matches:
             raise AssertionError(asserts.unwanted(job, wanted, matches, self.now))
 
@@ -430,7 +430,7 @@ class TestApp:
             ) from None
 
     def _of(self, job: Job[Any, Any]) -> Database:
-        finding.require_job(job)
+        job_matching.require_job(job)
         if self.app.declared_jobs.get(job.name) is not job:
             raise ArgumentError(f"Job {job.name!r} isn't in this application. Pass its group to app.include().")
         return in_current_schema(self._test_databases, self._one(job.database).name)

@@ -17,7 +17,7 @@ from rowlock.store.connections.registry import in_current_schema
 from rowlock.testing import routing
 from rowlock.testing.case import TestApp
 from rowlock.testing.crashes import Crashes
-from rowlock.testing.finding import require_job
+from rowlock.testing.job_matching import require_job
 from rowlock.testing.snapshot import snapshot
 
 MAX_SHOWN = 10

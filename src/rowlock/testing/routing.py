@@ -20,7 +20,7 @@ from rowlock.errors import KitError
 from rowlock.model.settings.settings import DatabaseSettings, JobSettings, Settings
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import Databases
-from rowlock.testing.production import block_real_databases
+from rowlock.testing.production_guard import block_real_databases
 from rowlock.testing.results import CaseResults, Drains
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rowlock.model.durations import humanize
 from rowlock.store.history import MINUTE, Counters, combined
-from rowlock.web.words import duration
+from rowlock.web.formatting import duration
 
 MIN_HEIGHT = 3.0
 """The minimum height of a bar in percent, so that one attempt is visible beside thousands."""

@@ -27,11 +27,11 @@ from rowlock.model.access import Access, Authorize
 from rowlock.model.durations import humanize
 from rowlock.model.error_text import frames_of, innermost_frame
 from rowlock.model.job_filter import FILTERS
-from rowlock.store.admin import forms
-from rowlock.web import words
+from rowlock.store.admin import one_time_forms
+from rowlock.web import formatting
+from rowlock.web.authentication import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.buttons import allowed
 from rowlock.web.errors import check_request, refusal_if_too_large, report
-from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import NEEDS_SCHEMA, PageContext, Views, visible_databases
 from rowlock.web.pages import (
     actions,
@@ -93,10 +93,19 @@ def _templates() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    named = (words.ago, words.since, words.exact, words.duration, humanize, words.number, words.job_count, listed)
-    filters: dict[str, Any] = {each.__name__: each for each in (*named, words.subject, frames_of, innermost_frame)}
+    named = (
+        formatting.ago,
+        formatting.since,
+        formatting.exact,
+        formatting.duration,
+        humanize,
+        formatting.number,
+        formatting.job_count,
+        listed,
+    )
+    filters: dict[str, Any] = {each.__name__: each for each in (*named, formatting.subject, frames_of, innermost_frame)}
     environment.filters.update(filters)
-    environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
+    environment.globals.update({name: value for name, value in vars(formatting).items() if name.isupper()})
     helpers: Any = {"new_form_id": secrets.token_urlsafe, "FILTERS": FILTERS, "allowed": allowed}
     environment.globals.update(helpers)
     parts: Any = environment.get_template("parts.html").module
@@ -289,7 +298,7 @@ class _Dashboard:
 
 def _once(do: Show, page: PageContext) -> Response:
     """Carry out a form. A form that enqueues jobs has an id, and works only once."""
-    if (id := page.param("once")) and not page.db.run(forms.use, id):
+    if (id := page.param("once")) and not page.db.run(one_time_forms.use, id):
         raise HTTPException(
             409,
             "This form was already submitted, so it was ignored. The audit log shows whether it worked the first time.",

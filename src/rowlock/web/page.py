@@ -26,7 +26,7 @@ from rowlock.model.validation import parsed_id, short_repr
 from rowlock.store.admin.counts import unresolved
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
-from rowlock.web.guards import TOKEN, cookie_of, is_https, main_database, token_of
+from rowlock.web.authentication import TOKEN, cookie_of, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.setup.application import AppView
 

@@ -32,8 +32,8 @@ def serve(app: AppView) -> None:
     require_web_extra()
     import uvicorn
 
+    from rowlock.web.authentication import TokenGuard, is_loopback
     from rowlock.web.dashboard import dashboard
-    from rowlock.web.guards import TokenGuard, is_loopback
     from rowlock.web.protocol import BACKLOG, DeadlineProtocol
 
     host = app.settings.web.host

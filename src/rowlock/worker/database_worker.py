@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from rowlock.store.connections.database import Use
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.jobs import bookmarks
 from rowlock.store.jobs.claim import peek
 from rowlock.store.jobs.leases import JobLeases

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import HandlerPool
-from rowlock.store.connections.lines import QueryPriority
+from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.protocols import PooledSource
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts.attempt import Attempt

@@ -14,7 +14,7 @@ from rowlock.model.log import log
 from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import HandlerPool
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.jobs import limited
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.background_service import NoProgress, Service

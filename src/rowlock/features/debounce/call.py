@@ -6,8 +6,8 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 
 from rowlock.model.job_options import InsertPolicy
-from rowlock.model.stored import StoredTime
 from rowlock.model.stored_call import StoredCall
+from rowlock.model.stored_times import StoredTime
 
 
 class CallStatus(StrEnum):

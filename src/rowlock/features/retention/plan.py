@@ -8,11 +8,11 @@ from datetime import datetime, timedelta
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.features.retention.margin import Margins, may_need_margin
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sql import count_due, next_due
 from rowlock.features.retention.sweep_lease import peek
 from rowlock.features.retention.tables import SweptTable
+from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
 from rowlock.model.error_text import error_class
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import aware

@@ -12,16 +12,16 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
-from rowlock.features.retention.margin import Margins, may_need_margin
 from rowlock.features.retention.pace import MIN_CHUNK, Pace
 from rowlock.features.retention.reports import SweepReport, TableSweep
 from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, last_job_id, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
+from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
 from rowlock.model.batched import batched
 from rowlock.model.error_text import error_class
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import QueryPriority
+from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.runtime import fault_points

@@ -19,7 +19,7 @@ from rowlock.features.retention.telemetry import left_behind
 from rowlock.model.log import log
 from rowlock.model.validation import pluralize
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.migrations import verify_version
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import consumed_tables

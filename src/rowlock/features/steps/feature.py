@@ -10,7 +10,7 @@ from sqlalchemy import ColumnElement, Table, and_, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.steps import continuation, inspection, ordered_locks, outstanding, sql, waking
+from rowlock.features.steps import continuation, inspection, ordered_locks, outstanding_compensations, sql, waking
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
 from rowlock.model.problems import Problem
 from rowlock.model.settlement import State
@@ -67,11 +67,11 @@ class StepsFeature(Feature):
 
     @override
     def needs(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> Mapping[int, str]:
-        return outstanding.needs(conn, db, job_ids)
+        return outstanding_compensations.needs(conn, db, job_ids)
 
     @override
     def after_force(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        outstanding.drop(conn, cast("Database", db), job_ids)
+        outstanding_compensations.drop(conn, cast("Database", db), job_ids)
 
     @override
     def after_run_now(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
@@ -116,13 +116,13 @@ class StepsFeature(Feature):
 
     @override
     def check_deploy(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
-        return outstanding.unknown_calls(conn, db, KnownVersions(app, db))
+        return outstanding_compensations.unknown_calls(conn, db, KnownVersions(app, db))
 
     @override
     def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
         return [
             *inspection.stuck_waits(conn, db),
-            *outstanding.problems(conn, db),
+            *outstanding_compensations.problems(conn, db),
             *inspection.unread_signals(conn, db),
         ]
 

@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import bindparam, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps import outstanding
+from rowlock.features.steps import outstanding_compensations
 from rowlock.features.steps.rows import CALLS, FATAL, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
 from rowlock.features.steps.sql import UNREAD, failures_to_force
 from rowlock.features.steps.waking import signals, waiting_parents
@@ -189,7 +189,7 @@ def explain(conn: Connection, id: int, state: State) -> tuple[str, Mapping[str, 
     if state not in {State.PENDING, State.RUNNING} and (count := conn.scalar(unread, {"id": id})):
         clauses.append(f"it has {pluralize(count, 'unread signal')}")
         facts["unread_signals"] = count
-    if saga := outstanding.explain(conn, id, state):
+    if saga := outstanding_compensations.explain(conn, id, state):
         clauses.append(saga[0])
         facts |= saga[1]
     parts = [", and ".join(clauses)] if clauses else []

@@ -16,9 +16,9 @@ from typing import Any, get_args
 
 import msgspec
 
+from rowlock.model.class_lookup import imported_class
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.shape import TypeMismatch
-from rowlock.model.stored_names import imported_class
 
 _PUBLIC_PACKAGES = {"google.genai._gaos": "google.genai"}
 """For a private package with an SDK's `types`, the package that programs import."""

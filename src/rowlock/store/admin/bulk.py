@@ -23,9 +23,9 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import with_stop
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
-from rowlock.store.admin.hidden import existing, hidden_jobs, outdated
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, ChosenJob, Holders, Requeued, holders_outside
+from rowlock.store.admin.snapshot_visibility import existing, hidden_jobs, outdated
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.dialects.base import fetch

@@ -31,8 +31,8 @@ from rowlock.store.admin.bulk import (
     refuse_state,
     still_matching,
 )
-from rowlock.store.admin.hidden import existing, hidden_jobs
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
+from rowlock.store.admin.snapshot_visibility import existing, hidden_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import DbCall, On, Operation, atomically
 from rowlock.store.dialects.base import fetch

@@ -19,8 +19,8 @@ from rowlock.store import schema
 from rowlock.store.admin.counts import name_or_others, table_of
 from rowlock.store.admin.ordered_backlog import has_ordered_jobs
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.backlog import due_ranges
 from rowlock.store.jobs.known_jobs import MAX_COUNTED
+from rowlock.store.jobs.unknown_backlog import due_ranges
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion, as_str
 

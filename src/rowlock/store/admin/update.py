@@ -15,9 +15,9 @@ from rowlock.model.settlement import DEBOUNCED
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change, key_holders
 from rowlock.store.admin.by_state import among
-from rowlock.store.admin.hidden import hidden_jobs, outdated
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeued
+from rowlock.store.admin.snapshot_visibility import hidden_jobs, outdated
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.dialects.base import fetch

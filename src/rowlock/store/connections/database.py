@@ -26,9 +26,9 @@ from sqlalchemy.util import greenlet_spawn
 from rowlock.errors import MissingDriver, RowlockError, UnsupportedDatabase
 from rowlock.model.masking import masked
 from rowlock.store.connections import engines
-from rowlock.store.connections.lines import MAX_LOCK_WAIT_MS, current_query
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import PoolerFound, PoolRules
+from rowlock.store.connections.query_priority import MAX_LOCK_WAIT_MS, current_query
 from rowlock.store.connections.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.connections.targets import Target, given_engines, url_of
 from rowlock.store.connections.worker_connections import WorkerConnections

@@ -25,8 +25,8 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool, NullPool, Pool, PoolProxiedCo
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.connections.bridge import BridgedConnection, bridged_dialect
-from rowlock.store.connections.lines import MAX_LOCK_WAIT_MS
 from rowlock.store.connections.pool import PacedPool, PoolerFound, PoolRules
+from rowlock.store.connections.query_priority import MAX_LOCK_WAIT_MS
 from rowlock.store.connections.targets import Target, given_engines
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.dialects.connector import EngineRecipe

@@ -21,7 +21,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from rowlock.errors import DatabaseUnavailable, RowlockError
 from rowlock.store.connections.handler_waits import may_keep_waiting
-from rowlock.store.connections.lines import current_query
+from rowlock.store.connections.query_priority import current_query
 from rowlock.store.driver import sockets
 from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.interrupts import close_briefly, interrupt_in

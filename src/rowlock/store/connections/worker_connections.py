@@ -11,9 +11,9 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
-from rowlock.store.connections.lines import PrioritySemaphore, Query
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import TAKEN_AT, USED_AT, PacedPool
+from rowlock.store.connections.query_priority import PrioritySemaphore, Query
 from rowlock.store.driver.interrupts import cancellable
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from rowlock.store.dialects.claim_queries import parameters
 from rowlock.store.dialects.postgresql.queries import FULL_READ
 from rowlock.store.driver import fast_path
 from rowlock.store.driver.round_trip import Throttling
-from rowlock.store.jobs.backlog import prepared
+from rowlock.store.jobs.unknown_backlog import prepared
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Bookmark, Claimed, ClaimScope, cached_text

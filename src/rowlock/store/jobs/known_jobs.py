@@ -21,7 +21,7 @@ from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
-from rowlock.store.jobs.backlog import DueRange, due_ranges
+from rowlock.store.jobs.unknown_backlog import DueRange, due_ranges
 from rowlock.store.probes import Probe
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import ByVersion, JobVersion, MovedJob, uncached

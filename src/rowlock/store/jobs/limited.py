@@ -20,8 +20,8 @@ from rowlock.model.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.driver import fast_path
 from rowlock.store.jobs import ordering
-from rowlock.store.jobs.backlog import prepared
 from rowlock.store.jobs.capacity import Capacity
+from rowlock.store.jobs.unknown_backlog import prepared
 from rowlock.store.jobs.wait_lists import WaitList, WaitLists, delete_if_empty
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimScope, Peek, cached_text, claim_order

@@ -20,11 +20,11 @@ from rowlock.model.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import JobRecord, matching
 from rowlock.web.buttons import allowed, condition, offered
+from rowlock.web.formatting import job_count
 from rowlock.web.id_list import MAX_IDS, pack, size, split, unpack
 from rowlock.web.page import PageContext
 from rowlock.web.pages.confirmation import left_out
 from rowlock.web.pages.parameters import job_filter, whole_number
-from rowlock.web.words import job_count
 
 MAX_CHANGED = 10_000
 """The maximum number of jobs that one request changes. A larger purge continues with further requests."""

@@ -11,7 +11,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext
-from rowlock.web.pages.cut import cut
+from rowlock.web.pages.truncation import cut
 from rowlock.web.redaction import visible_failure
 
 

@@ -29,11 +29,11 @@ from rowlock.store.feature import needed
 from rowlock.store.jobs.transitions import REPLAY
 from rowlock.store.sql_context import database_now
 from rowlock.web.buttons import allowed
+from rowlock.web.formatting import explained, headers, readable, task_id
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import whole_number
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
-from rowlock.web.words import explained, headers, readable, task_id
 
 
 @dataclass(frozen=True)

@@ -22,11 +22,11 @@ from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now, in_snapshot
+from rowlock.web.formatting import number, short_arguments, short_call, task_id
 from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter
 from rowlock.web.redaction import visible_record
-from rowlock.web.words import number, short_arguments, short_call, task_id
 
 SEARCH_S = 2.0
 """The time limit of a text search, and of "Keep searching". The tab counts get an additional 50% of it."""

@@ -18,8 +18,8 @@ from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext
 from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
-from rowlock.web.pages.cut import cut
 from rowlock.web.pages.parameters import whole_number
+from rowlock.web.pages.truncation import cut
 
 
 def limits(page: PageContext) -> Response:

@@ -20,8 +20,8 @@ from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots
 from rowlock.web.chart import throughput
 from rowlock.web.page import FAILED, PageContext
-from rowlock.web.pages.cut import cut_queues
 from rowlock.web.pages.queues import live_workers
+from rowlock.web.pages.truncation import cut_queues
 from rowlock.web.redaction import visible_failure
 
 QUARTERS = Period(96, QUARTER)

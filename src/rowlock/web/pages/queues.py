@@ -17,7 +17,7 @@ from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.causes import causes
 from rowlock.web.pages.confirmation import ask, confirmed_schemas, left_out, where
-from rowlock.web.pages.cut import cut_queues
+from rowlock.web.pages.truncation import cut_queues
 
 
 def queues(page: PageContext) -> Response:

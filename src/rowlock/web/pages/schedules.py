@@ -14,9 +14,9 @@ from rowlock.features.schedules.resolver import ADVICE
 from rowlock.features.schedules.sql import ACTIVE
 from rowlock.model.validation import short_repr
 from rowlock.store.admin.records import JobRecord
+from rowlock.web.formatting import explained, readable
 from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_explanation, visible_record
-from rowlock.web.words import explained, readable
 
 PAGE_SIZE = 50
 

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from rowlock.admin.schemas.sums import sum_workers
 from rowlock.web.page import PageContext
-from rowlock.web.pages.cut import cut
+from rowlock.web.pages.truncation import cut
 
 
 def workers(page: PageContext) -> Response:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts import reports

@@ -10,7 +10,7 @@ from math import inf
 
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.store.connections.lines import QueryPriority
+from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.protocols import LeaseSource

@@ -12,7 +12,7 @@ from rowlock.model.log import log
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
-from rowlock.worker.monitoring.shortage import shortage_of
+from rowlock.worker.monitoring.resource_shortage import shortage_of
 from rowlock.worker.runtime.forks import allow, close_in_forks
 from rowlock.worker.state.resources import WorkerResources
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.lease_clock import monotonic
 
 MAX_QUERIES = 2

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.errors import DatabaseUnavailable
-from rowlock.store.connections.lines import QueryPriority, with_priority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 
 if TYPE_CHECKING:
     from rowlock.store.connections.database import Database

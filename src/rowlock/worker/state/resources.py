@@ -12,7 +12,7 @@ from typing import Any
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.metrics import Tally
-from rowlock.worker.monitoring.shortage import Shortage
+from rowlock.worker.monitoring.resource_shortage import Shortage
 from rowlock.worker.monitoring.stalls import Stalls
 from rowlock.worker.runtime.threads import Threads
 from rowlock.worker.state.crash_isolation import CrashIsolation

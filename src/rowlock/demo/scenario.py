@@ -11,9 +11,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock.demo import newsroom
+from rowlock.demo.markdown_reader import DemoError, Story
 from rowlock.demo.newsroom import Accident, Article, Publish, app
 from rowlock.demo.proof import Facts, proofs
-from rowlock.demo.reading import DemoError, Story
 from rowlock.demo.screen import Screen
 from rowlock.demo.workers import Worker
 
@@ -24,7 +24,7 @@ EMBARGOES_S = (3.0, 4.0, 5.0)
 POLL_S = 0.02
 
 
-class Play:
+class Scenario:
     """One run of the demo. `home` is its directory."""
 
     def __init__(self, home: Path, screen: Screen) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from rowlock.store.connections.lines import PrioritySemaphore, QueryPriority
+from rowlock.store.connections.query_priority import PrioritySemaphore, QueryPriority
 
 
 async def ask(semaphore: PrioritySemaphore, *priorities: QueryPriority) -> list[asyncio.Task[None]]:

@@ -9,7 +9,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from rowlock.demo.reading import DemoError, Story, stories
+from rowlock.demo.markdown_reader import DemoError, Story, stories
 from rowlock.demo.screen import Screen
 
 OWN = Path(__file__).parent / "articles"
@@ -33,9 +33,9 @@ def show(inputs: Sequence[Path], output: Path | None) -> int:
         for note in notes:
             screen.text(f"         {note}")
         os.environ["ROWLOCK_DEMO_HOME"] = str(home)
-        from rowlock.demo.play import Play
+        from rowlock.demo.scenario import Scenario
 
-        passed = Play(home, screen).run(read)
+        passed = Scenario(home, screen).run(read)
     if output is not None:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
     return 0 if passed else 1
