@@ -15,7 +15,7 @@ from starlette.testclient import TestClient
 from bench import program
 from bench.places import Place, settle_down
 from rowlock import Access
-from rowlock.model.percentiles import BINS
+from rowlock.model.helpers.percentiles import BINS
 from rowlock.store import schema
 from rowlock.store.history import COLUMNS, IDS_PER_BUCKET, Counters, add
 from rowlock.store.sql_context import SqlContext

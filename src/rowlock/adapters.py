@@ -13,17 +13,17 @@ from msgspec.structs import replace
 
 from rowlock.app import App
 from rowlock.errors import DeclarationError
-from rowlock.model.enqueue_options import NOTES_QUEUE, TASK_HEADER
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.job import Call, Job
-from rowlock.model.job_options import DeclareOptions, job_name
-from rowlock.model.log import log
-from rowlock.model.outcomes import Discarded, Lost, Retried
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.outcomes import Discarded, Lost, Retried
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.helpers.source_location import site_of_function
+from rowlock.model.jobs.enqueue_options import NOTES_QUEUE, TASK_HEADER
+from rowlock.model.jobs.job import Call, Job
+from rowlock.model.jobs.job_options import DeclareOptions, job_name
+from rowlock.model.messages.log import log
 from rowlock.model.payload.parameters import Parameters
-from rowlock.model.problems import Problem
+from rowlock.model.payload.signature import read_parameters
 from rowlock.model.settings.settings import Settings
-from rowlock.model.signature import read_parameters
-from rowlock.model.source_location import site_of_function
 from rowlock.store.admin.records import JobRecord, unfinished
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
 from rowlock.store.connections.targets import given_engines

@@ -48,19 +48,21 @@ from rowlock.features.schedules.declarations import DeclaredSchedules
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions, When
 from rowlock.features.steps.operations import Steps
-from rowlock.model.access import Authorize
-from rowlock.model.batches import Batch
-from rowlock.model.calls import shared_connection
-from rowlock.model.context import Context
-from rowlock.model.durations import Duration
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.frozen_errors import keeps_frozen_errors
-from rowlock.model.job import Call, CallBuilder, ConfiguredJob, Job
-from rowlock.model.job_options import AttemptLimits
-from rowlock.model.limits import Limit, read_limit
-from rowlock.model.log import log
+from rowlock.model.admin.access import Authorize
+from rowlock.model.admin.problems import MAX_WAIT
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.context import Context
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
+from rowlock.model.helpers.source_location import caller, site_of
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.jobs.calls import shared_connection
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Call, CallBuilder, ConfiguredJob, Job
+from rowlock.model.jobs.job_options import AttemptLimits
+from rowlock.model.jobs.limits import Limit, read_limit
+from rowlock.model.messages.log import log
 from rowlock.model.payload.parameters import Arguments
-from rowlock.model.problems import MAX_WAIT
 from rowlock.model.settings.settings import (
     Settings,
     default_file,
@@ -72,8 +74,6 @@ from rowlock.model.settings.settings import (
     with_strict,
     with_workers,
 )
-from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import short_repr
 from rowlock.store import migrations
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections.caller import (

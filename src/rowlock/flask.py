@@ -17,12 +17,12 @@ from werkzeug.wrappers import Request
 
 from rowlock.app import App
 from rowlock.errors import DeclarationError
-from rowlock.model.context import Context
-from rowlock.model.frozen_errors import keeps_frozen_errors
-from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.outcomes import Dead, Outcome, Retry, Snooze
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
+from rowlock.model.helpers.source_location import caller, site_of
+from rowlock.model.helpers.validation import short_repr
 from rowlock.model.settings.settings import Settings, has_setting
-from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import short_repr
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction, JoinedSession
 from rowlock.store.connections.registry import Databases, Target, configured

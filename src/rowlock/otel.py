@@ -15,9 +15,9 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, TracerProvider
 
 from rowlock.errors import HandlerKilled
-from rowlock.model.context import Context
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.model.attempts.stop import StopReason
 from rowlock.worker.runtime import this_process
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 import sentry_sdk
 from sentry_sdk.scope import global_event_processors
 
-from rowlock.model.context import Context, ProcessContext
-from rowlock.model.outcomes import Dead, Outcome, Retry
-from rowlock.model.settlement import is_retried
-from rowlock.model.source_location import caller, site_of
+from rowlock.model.attempts.context import Context, ProcessContext
+from rowlock.model.attempts.outcomes import Dead, Outcome, Retry
+from rowlock.model.attempts.settlement import is_retried
+from rowlock.model.helpers.source_location import caller, site_of
 from rowlock.worker.attempts.stray_tasks import current
 
 if TYPE_CHECKING:

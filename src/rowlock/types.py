@@ -19,13 +19,13 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions
 from rowlock.features.steps.inspection import JobSteps, SignalInfo, StepInfo
 from rowlock.features.steps.operations import Steps
-from rowlock.model.enqueue_options import EnqueueOptions
-from rowlock.model.job import ConfiguredJob
-from rowlock.model.job_filter import JobFilter
-from rowlock.model.job_options import DeclareOptions
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.progress import Progress
-from rowlock.model.settlement import ErrorCategory
+from rowlock.model.admin.job_filter import JobFilter
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.progress import Progress
+from rowlock.model.attempts.settlement import ErrorCategory
+from rowlock.model.jobs.enqueue_options import EnqueueOptions
+from rowlock.model.jobs.job import ConfiguredJob
+from rowlock.model.jobs.job_options import DeclareOptions
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.counts import Count

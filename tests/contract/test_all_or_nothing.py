@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, Dead
 from rowlock.errors import TransactionConflict
-from rowlock.model.settlement import Returned
+from rowlock.model.attempts.settlement import Returned
 from rowlock.testing import TestApp
 from support import citus
 from support.all_or_nothing import AllOrNothing, refusing, writing_functions

@@ -21,9 +21,9 @@ import sqlalchemy as sa
 from rowlock import App, Context, Dead
 from rowlock.cli.enqueue import enqueue as enqueue_command
 from rowlock.errors import ArgumentError, DeclarationError
-from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.stored_call import StoredCall
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.job_options import InsertPolicy
+from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.testing import TestApp
 from rowlock.types import EnqueueOptions
 from support.call_options import FUTURE, PLAIN, SAMPLES, jobs_by_argument

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from rowlock import State
 from rowlock.errors import InvalidState, NotFound
-from rowlock.model.settlement import ErrorCategory, Settlement
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement
 from rowlock.store import schema
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.records import Filter

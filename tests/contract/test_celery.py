@@ -37,7 +37,7 @@ from rowlock.errors import (
     TablesTooNew,
     TransactionMisuse,
 )
-from rowlock.model.error_text import frames_of
+from rowlock.model.messages.error_text import frames_of
 from rowlock.store.workers import write_alive
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401

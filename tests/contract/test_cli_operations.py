@@ -15,10 +15,10 @@ from rowlock import App, Batch, BatchEnded
 from rowlock.features.batches.callbacks import begin, end_batches
 from rowlock.features.batches.sql import add
 from rowlock.features.results.codec import result_attachment
-from rowlock.model.attachments import Attachment
-from rowlock.model.limits import read_limit
-from rowlock.model.progress import Progress
-from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.progress import Progress
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.model.jobs.limits import read_limit
 from rowlock.store.admin.limits import declare
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached

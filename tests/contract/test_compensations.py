@@ -17,8 +17,8 @@ from rowlock import App, Context, Dead, JobGroup, Retry, Signal
 from rowlock.admin.deploy import deployment_problems
 from rowlock.errors import ArgumentError, InvalidState, StepFailed
 from rowlock.features.steps import cancelling, compensating, continuation, sql
-from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.model.stop import CancelKind
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.stop import CancelKind
 from rowlock.store.admin.replay import Replay
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, rescue

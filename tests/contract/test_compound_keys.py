@@ -36,11 +36,11 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.dialects.mysql import lock_name
 from rowlock.features.schedules import heartbeats
 from rowlock.features.schedules.schedule import Schedule
-from rowlock.model.attachments import Attachment
-from rowlock.model.limits import fill, read_limit
-from rowlock.model.progress import checked_progress
-from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.progress import checked_progress
+from rowlock.model.attempts.settlement import ErrorCategory, Returned, Settlement, State
+from rowlock.model.attempts.suspects import SuspectPolicy
+from rowlock.model.jobs.limits import fill, read_limit
 from rowlock.store import attachments, failed_attempts, history, schema, workers
 from rowlock.store.admin import limits
 from rowlock.store.admin.failures import failures

@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 
 from rowlock import Access, App, Backoff, BatchEnded, Context, JobGroup
 from rowlock.errors import DeclarationError
-from rowlock.model.limits import read_limit
+from rowlock.model.jobs.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare

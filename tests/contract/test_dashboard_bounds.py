@@ -12,7 +12,7 @@ from sqlalchemy.engine.cursor import CursorFetchStrategy
 
 from rowlock import App, JobGroup
 from rowlock.admin.diagnosis import MAX_PROBED
-from rowlock.model.problems import ProblemKind
+from rowlock.model.admin.problems import ProblemKind
 from rowlock.store import history, schema
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.jobs.known_jobs import announce

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 import rowlock
 from rowlock import App, Context, Dead, JobGroup
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.store import schema
 from rowlock.store.feature import NewJobs, StoreFeature
 from rowlock.store.sql_context import SqlContext

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, JobGroup
 from rowlock.errors import ArgumentError, TransactionConflict, UnsupportedDatabase
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
 from rowlock.store.jobs import insert

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, SafeError
-from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.jobs.settle import settle
 from rowlock.testing import TestApp

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from chaos.aims import cut_statements
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, NotMigrated
-from rowlock.model.settlement import success
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import success
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.driver import fast_path
 from rowlock.store.jobs.claim import peek, settle_and_claim

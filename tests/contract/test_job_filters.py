@@ -15,7 +15,7 @@ import pytest
 from rowlock import App, Batch
 from rowlock.cli.root import command
 from rowlock.features.batches.sql import add, begin
-from rowlock.model.job_filter import FILTERS
+from rowlock.model.admin.job_filter import FILTERS
 from rowlock.store import schema
 from rowlock.types import JobFilter
 from support.cli import commands

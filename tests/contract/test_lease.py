@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.model.suspects import Suspicion
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.suspects import Suspicion
 from rowlock.store import failed_attempts, schema
 from rowlock.store.jobs.renew import reclaim, renew, renew_one, renew_quickly, verify_leases
 from rowlock.store.jobs.rescue import free, rescue

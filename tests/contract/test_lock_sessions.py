@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
 from rowlock.features.queue_tables.lock_sessions.session import aworking
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.lock_session import LockSession, aopen_lock_session, open_lock_session
-from rowlock.model.settlement import Returned
+from rowlock.model.attempts.settlement import Returned
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.types import SettleResult
 from support.databases import Database

@@ -16,8 +16,8 @@ import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Retry
 from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
-from rowlock.model.settlement import State
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.store.connections.database import Database as Store

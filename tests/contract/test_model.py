@@ -33,9 +33,8 @@ from rowlock import Backoff, JobGroup
 from rowlock.errors import InvalidState, KeyTaken
 from rowlock.features.expiry.sql import cancel_expired
 from rowlock.features.steps import compensating
-from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, Waits
-from rowlock.model.settlement import (
+from rowlock.model.attempts.outcomes import Ack, Dead, Drop, Retry, Snooze, Waits
+from rowlock.model.attempts.settlement import (
     Blocked,
     Cancelled,
     End,
@@ -46,6 +45,7 @@ from rowlock.model.settlement import (
     TimedOut,
     decide,
 )
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.store import schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one

@@ -22,8 +22,8 @@ from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.errors import DatabaseUnavailable
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import audit, limits
 from rowlock.store.admin.counts import survey
 from rowlock.testing import TestApp

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from rowlock import App, Context, Dead, JobGroup, Retry, Snooze
 from rowlock.errors import ArgumentError, DeclarationError, StepError
 from rowlock.features.order import sql as order_sql
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.admin import ordered_backlog
 from rowlock.store.jobs import limited

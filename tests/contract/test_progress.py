@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from rowlock import App, Context, JobGroup
 from rowlock.errors import ArgumentError
 from rowlock.features.progress.sql import of
-from rowlock.model.attachments import Attachment
+from rowlock.model.attempts.attachments import Attachment
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
 from rowlock.testing import TestApp, context

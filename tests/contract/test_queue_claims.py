@@ -15,8 +15,8 @@ import sqlalchemy as sa
 from rowlock import App, Dead, Retry
 from rowlock.errors import EncodeError
 from rowlock.features.queue_tables.sql import candidates, due_index, fifo
+from rowlock.model.attempts.settlement import Raised, Returned
 from rowlock.model.payload.codec import bytes_of
-from rowlock.model.settlement import Raised, Returned
 from rowlock.store.protocols import Skip
 from rowlock.store.types import Clock, LeaseRef, SettleResult
 from support.databases import Database

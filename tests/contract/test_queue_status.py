@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session, registry
 
 from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
 from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
+from rowlock.model.attempts.settlement import Returned
 from rowlock.model.payload.codec import bytes_of
-from rowlock.model.settlement import Returned
 from rowlock.store.dialects.time_zones import aware
 from rowlock.testing import TestApp
 from support.databases import Database

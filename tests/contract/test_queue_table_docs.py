@@ -15,7 +15,7 @@ from sqlalchemy import Engine
 from rowlock import App, Backoff, Context, Dead, QueueTable
 from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.sql.startup_check import prepare
-from rowlock.model.settlement import Returned
+from rowlock.model.attempts.settlement import Returned
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Hand, Queue, claim_of, skip_missing

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from rowlock import App
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.stop import StopReason
 from rowlock.testing import fault
 from rowlock.worker.handler_processes.process import HandlerProcess
 from rowlock.worker.runtime.threads import on_a_thread

@@ -25,7 +25,7 @@ from rowlock.features.results import poller as waits
 from rowlock.features.results.codec import result_attachment
 from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import stored
-from rowlock.model.settlement import Settlement, State
+from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store import schema
 from rowlock.store.admin import explain as explaining
 from rowlock.store.jobs.settle import settle

@@ -23,7 +23,7 @@ import pytest
 
 from rowlock import Context, Signal
 from rowlock.errors import InvalidState, KeyTaken, LeaseLost
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.testing.running_attempts import _poll_cancel, _time_out
 from rowlock.worker.attempts.stray_tasks import current
 from support.shop import Shop, only_logic, open_shop

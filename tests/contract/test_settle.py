@@ -8,9 +8,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.attachments import Attachment
-from rowlock.model.backoff import Backoff
-from rowlock.model.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide
 from rowlock.store import schema
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult

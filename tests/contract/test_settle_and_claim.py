@@ -12,8 +12,8 @@ from sqlalchemy.exc import IntegrityError
 
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable
-from rowlock.model.settlement import success
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import success
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects.mysql import claim as mysql_claim
 from rowlock.store.jobs.claim import settle_and_claim
 from rowlock.store.jobs.settle import settle

@@ -29,8 +29,8 @@ from rowlock.features.batches import sql as batches
 from rowlock.features.batches.callbacks import end_batches
 from rowlock.features.retention import sql as retention
 from rowlock.features.steps import children, journal, sql, statements, waking
-from rowlock.model.settlement import State
-from rowlock.model.stop import Stop, StopLevel
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.stop import Stop, StopLevel
 from rowlock.store import schema
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, assert_idempotent, context

@@ -209,7 +209,7 @@ def test_a_transactional_job_writes_once(
 
 
 AFTER_ENQUEUE = """
-from rowlock.model.job import ConfiguredJob
+from rowlock.model.jobs.job import ConfiguredJob
 
 def enqueue(*arguments, original=ConfiguredJob.enqueue):
     return original(*arguments)

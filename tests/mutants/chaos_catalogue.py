@@ -154,11 +154,11 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "snooze: uses up an attempt",
-        Change("src/rowlock/model/settlement.py", "hold=hold, refund=True", "hold=hold"),
+        Change("src/rowlock/model/attempts/settlement.py", "hold=hold, refund=True", "hold=hold"),
     ),
     bug(
         "backoff: the pause doesn't double",
-        Change("src/rowlock/model/backoff.py", "min(max(attempt - 1, 0), _ENOUGH_DOUBLINGS)", "0"),
+        Change("src/rowlock/model/attempts/backoff.py", "min(max(attempt - 1, 0), _ENOUGH_DOUBLINGS)", "0"),
     ),
     bug(
         "key: dedupe_for is ignored",
@@ -263,7 +263,7 @@ BUGS: list[Mutant] = [
     ),
     bug(
         "backoff: there is none",
-        Change("src/rowlock/model/backoff.py", "max(self.delay(attempt, jitter) // MILLISECOND, 1)", "1"),
+        Change("src/rowlock/model/attempts/backoff.py", "max(self.delay(attempt, jitter) // MILLISECOND, 1)", "1"),
     ),
     bug(
         "debounce: never waits",
@@ -346,7 +346,9 @@ BUGS += [
 BUGS += [
     bug(
         "retry: the seconds of Retry(delay=…) are taken as milliseconds",
-        Change("src/rowlock/model/settlement.py", "whole_ms(delay) if delay", "whole_ms(delay) // 1000 if delay"),
+        Change(
+            "src/rowlock/model/attempts/settlement.py", "whole_ms(delay) if delay", "whole_ms(delay) // 1000 if delay"
+        ),
     ),
     bug(
         "debounce: debounce_max counts from the last call",
@@ -387,7 +389,7 @@ BUGS += [
     bug(
         "backoff: the pause grows beyond its cap",
         Change(
-            "src/rowlock/model/backoff.py",
+            "src/rowlock/model/attempts/backoff.py",
             "<< doublings, self.cap // _MICROSECOND)",
             "<< doublings, _LONGEST // _MICROSECOND)",
         ),
@@ -395,7 +397,7 @@ BUGS += [
     bug(
         "timeout: the retry skips its backoff",
         Change(
-            "src/rowlock/model/settlement.py",
+            "src/rowlock/model/attempts/settlement.py",
             "delay_ms=None if last else backoff",
             "delay_ms=None if last or error is None else backoff",
         ),

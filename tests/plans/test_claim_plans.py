@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases

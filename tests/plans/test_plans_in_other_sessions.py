@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, Signal
 from rowlock.errors import NotFound
-from rowlock.model.settlement import Returned
+from rowlock.model.attempts.settlement import Returned
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp
 from support.databases import Database

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.settlement import Settlement, State
+from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store.jobs.renew import renew, renew_one
 from rowlock.store.jobs.settle import settle
 from support.databases import Database

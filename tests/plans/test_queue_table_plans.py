@@ -8,8 +8,8 @@ from typing import Any
 
 from rowlock import App, Retry
 from rowlock.features.queue_tables.sql import candidates
+from rowlock.model.attempts.settlement import Returned
 from rowlock.model.payload.codec import bytes_of
-from rowlock.model.settlement import Returned
 from rowlock.store.protocols import Skip
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database

@@ -13,7 +13,7 @@ from rowlock.features.steps.cancelling import cancelled_parents
 from rowlock.features.steps.inspection import stuck_waits
 from rowlock.features.steps.positions import count_positions
 from rowlock.features.steps.waking import find_unread_of, wake
-from rowlock.model.settlement import Phase, State
+from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, list_

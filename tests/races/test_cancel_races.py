@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import State
-from rowlock.model.settlement import ErrorCategory, Settlement
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
 from rowlock.store.admin.replay import Replay

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.renew import renew, renew_one

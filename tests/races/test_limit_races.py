@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.lease_clock import monotonic

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken
-from rowlock.model.settlement import Settlement, State
+from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store.jobs import settle
 from rowlock.store.types import SettleResult
 from rowlock.types import BulkResult

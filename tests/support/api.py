@@ -25,8 +25,8 @@ from rowlock import App, Context, Job, QueueTable, django, types
 from rowlock.cli.root import command
 from rowlock.django import config
 from rowlock.features.schedules.schedule import schedule_of
+from rowlock.model.attempts.settlement import Phase
 from rowlock.model.settings.settings import _Sections
-from rowlock.model.settlement import Phase
 from rowlock.store.connections.database import Database
 from rowlock.store.schema import job as job_table
 from rowlock.testing import EnqueuedJob

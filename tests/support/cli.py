@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from rowlock.cli import error_exit, main
-from rowlock.model import group_registry
+from rowlock.model.jobs import group_registry
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from rowlock.model.percentiles import BINS, bin_of
+from rowlock.model.helpers.percentiles import BINS, bin_of
 from rowlock.store.history import Counters
 
 

@@ -30,8 +30,8 @@ from rowlock.features.queue_tables.sql.lock_session import open_lock_session
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
-from rowlock.model.backoff import Backoff
-from rowlock.model.settlement import End, Returned, Settlement
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.settlement import End, Returned, Settlement
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.protocols import Skip

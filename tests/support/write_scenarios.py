@@ -23,10 +23,10 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.schedules import changes
 from rowlock.features.steps import compensating
 from rowlock.features.steps import sql as steps
-from rowlock.model.attachments import Attachment
-from rowlock.model.progress import checked_progress
-from rowlock.model.settlement import ErrorCategory, Returned, Settlement, State, success
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.progress import checked_progress
+from rowlock.model.attempts.settlement import ErrorCategory, Returned, Settlement, State, success
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import attachments, history, workers
 from rowlock.store.admin import limits, logins, one_time_forms
 from rowlock.store.feature import Attached

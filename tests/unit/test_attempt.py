@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
-from rowlock.model.settlement import ErrorCategory, State
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.model.attempts.stop import StopReason
 from rowlock.store import lease_clock
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import attempt, stray_tasks

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rowlock.errors import DeclarationError
-from rowlock.model.backoff import Backoff
+from rowlock.model.attempts.backoff import Backoff
 
 DAY = timedelta(hours=24)
 MS = timedelta(milliseconds=1)

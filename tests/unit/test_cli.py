@@ -22,7 +22,7 @@ from rowlock.cli import output
 from rowlock.cli.audit import Actions
 from rowlock.cli.logs import TextFormatter
 from rowlock.cli.lookup import VARIABLE
-from rowlock.model.job_filter import checked_values
+from rowlock.model.admin.job_filter import checked_values
 from rowlock.types import Action
 from support.cli import Result, commands
 from support.zygote import run_python
@@ -156,7 +156,7 @@ def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None
         ("old.py:app", "there is no module 'old'"),
         ("nowhere.at.all:app", "APP 'nowhere.at.all:app': there is no module 'nowhere' in "),
         ("news:ap", "the module news has no 'ap'. Use news:app or news:other"),
-        ("news:hello", "'news:hello' is of type rowlock.model.job.Job, not a rowlock.App"),
+        ("news:hello", "'news:hello' is of type rowlock.model.jobs.job.Job, not a rowlock.App"),
         ("news:app.declared_jobs", "mappingproxy, not a rowlock.App. Use news:app or news:other"),
     ],
 )

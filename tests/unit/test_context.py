@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from rowlock.errors import LeaseLost, RowlockError, TransactionMisuse
-from rowlock.model.batches import Batch
-from rowlock.model.context import Context
-from rowlock.model.stop import Stop, StopLevel, StopReason
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.stop import Stop, StopLevel, StopReason
 from rowlock.worker.handler_processes.messages import fields_of
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)

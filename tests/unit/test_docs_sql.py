@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects.postgresql import queries as sql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.jobs import settle

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rowlock.errors import ArgumentError, DeclarationError
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, show, whole_ms
-from rowlock.model.validation import check_span
+from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, show, whole_ms
+from rowlock.model.helpers.validation import check_span
 
 LOW, HIGH = MILLISECOND, timedelta(hours=1)
 

@@ -39,7 +39,7 @@ from rowlock.errors import (
     EncodeError,
     NotIncluded,
 )
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.model.settings.settings import Settings
 from support.signatures import taking
 

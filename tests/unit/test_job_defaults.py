@@ -9,7 +9,7 @@ import pytest
 
 from rowlock import App, Backoff, JobGroup, Lease, Retry, Snooze
 from rowlock.errors import DeclarationError
-from rowlock.model.durations import whole_ms
+from rowlock.model.helpers.durations import whole_ms
 from rowlock.testing import TestApp
 
 URL = "sqlite:///unused.db"

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from rowlock import Context, JobGroup
-from rowlock.model.attachments import Attachment
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.stop import StopReason
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import LeaseRef, Renewal

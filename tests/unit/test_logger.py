@@ -16,7 +16,7 @@ import pytest
 import rowlock
 from rowlock import App
 from rowlock.errors import StartRefused
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import HttpSettings
 from rowlock.worker.handler_processes.messages import Logged
 from rowlock.worker.monitoring.error_log import log_failure
@@ -104,7 +104,7 @@ def test_a_failed_startup_of_the_http_app_is_logged_after_a_dictconfig(caplog: p
 SHOP = """
 import logging.config
 from rowlock import App
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 
 app = App("sqlite:///shop.db", max_attempts=1, timeout=60)
 logging.config.dictConfig(dict(

@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.engine import URL
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.model.masking import mask_urls, masked
+from rowlock.model.messages.masking import mask_urls, masked
 from rowlock.store.connections.targets import url_of
 from rowlock.store.driver_errors import address
 from support.cli import commands

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.model.percentiles import percentile
+from rowlock.model.helpers.percentiles import percentile
 from support.counters import bins_of
 
 

@@ -20,7 +20,7 @@ import rowlock
 from rowlock import App, Context, JobGroup, adapters, otel, public, sentry, testing, types
 from rowlock.celery.internals import INTERNALS
 from rowlock.flask import Rowlock
-from rowlock.model.context import ProcessContext
+from rowlock.model.attempts.context import ProcessContext
 from rowlock.worker.process.signals import Signals
 from support import api
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.store.jobs.cancel_requests import CancelledPage
 from rowlock.store.types import MovedJob
 from rowlock.worker.maintenance.rescuer import Rescuer

@@ -21,7 +21,7 @@ from rowlock.features.retention.lifecycle import (
     window,
 )
 from rowlock.features.retention.reports import MinimumRetention, SweepReport, TableSweep
-from rowlock.model.durations import show
+from rowlock.model.helpers.durations import show
 
 DAY = timedelta(days=1)
 FLOOR = MinimumRetention(DAY, "the mailer", "it looks back a day", "make the window longer")

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rowlock.errors import RowlockError, SettingsError
-from rowlock.model.backoff import Backoff
-from rowlock.model.masking import masked
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.messages.masking import masked
 from rowlock.model.settings.settings import Settings, effective_values, has_setting, workers_for
 
 URL = "postgresql://app:S3CR3T@db/shop"

@@ -14,8 +14,8 @@ import pytest
 
 from rowlock import JobGroup
 from rowlock.errors import DatabaseUnavailable
-from rowlock.model.attachments import Attachment
-from rowlock.model.settlement import ErrorCategory, Settlement, State, success
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import ClaimResult, SettleResult

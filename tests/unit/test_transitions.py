@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.jobs import transitions
 
 ROOT = Path(__file__).parents[2]

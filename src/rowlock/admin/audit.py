@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.admin.filters import checked_after, checked_by, checked_limit
 from rowlock.errors import ArgumentError
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
 from rowlock.store.connections.registry import pick

@@ -14,10 +14,10 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
-from rowlock.model.durations import humanize
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import MAX_TIMEOUTS, ErrorCategory, State
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import MAX_TIMEOUTS, ErrorCategory, State
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store import history, workers
 from rowlock.store.admin.blockers import blocker_of, first_overdue
 from rowlock.store.admin.counts import MAX_ROWS, OTHERS, survey

@@ -5,8 +5,8 @@ from __future__ import annotations
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import checked_by
-from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, insert_policy
+from rowlock.model.jobs.enqueue_options import Enqueued
+from rowlock.model.jobs.job import Call, insert_policy
 from rowlock.store.admin import audit
 from rowlock.store.connections import operation
 from rowlock.store.connections.operation import ENQUEUE, DbCall, Operation

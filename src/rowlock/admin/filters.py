@@ -7,10 +7,18 @@ from datetime import datetime, timedelta
 from typing import TypedDict, Unpack
 
 from rowlock.errors import ArgumentError
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.job_filter import JobFilter, checked_values
-from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.validation import MAX_ID, QUEUE_BYTES, check_int, check_span, check_text, parsed_id, short_repr
+from rowlock.model.admin.job_filter import JobFilter, checked_values
+from rowlock.model.attempts.settlement import Ending, Phase, State
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.helpers.validation import (
+    MAX_ID,
+    QUEUE_BYTES,
+    check_int,
+    check_span,
+    check_text,
+    parsed_id,
+    short_repr,
+)
 from rowlock.store.admin.records import Filter
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.worker.setup.application import AppView

@@ -21,11 +21,11 @@ from rowlock.admin.filters import (
     checked_timeout,
 )
 from rowlock.errors import ArgumentError
-from rowlock.model.durations import Duration
-from rowlock.model.enqueue_options import read_options
-from rowlock.model.job_filter import JobFilter
-from rowlock.model.settlement import State
-from rowlock.model.validation import short_repr
+from rowlock.model.admin.job_filter import JobFilter
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.jobs.enqueue_options import read_options
 from rowlock.store import attachments
 from rowlock.store.admin import bulk, records
 from rowlock.store.admin.audit import Action

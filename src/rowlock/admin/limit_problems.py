@@ -8,9 +8,9 @@ from operator import attrgetter
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.durations import humanize
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store import workers
 from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.stalled import Parked

@@ -7,7 +7,7 @@ from typing import Unpack
 
 from rowlock.admin.filters import ActionOptions, checked_by, checked_number
 from rowlock.errors import ArgumentError
-from rowlock.model.limits import CONCURRENCY_MAX, RATE_MAX
+from rowlock.model.jobs.limits import CONCURRENCY_MAX, RATE_MAX
 from rowlock.store.admin import limits
 from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.connections.caller import Async, Sync, Write

@@ -10,8 +10,8 @@ from typing import Unpack
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import ActionOptions, checked_by, checked_queue
-from rowlock.model.enqueue_options import NOTES_QUEUE
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.enqueue_options import NOTES_QUEUE
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import OTHERS, Count, Survey, survey
 from rowlock.store.connections.caller import Async, Sync, Write

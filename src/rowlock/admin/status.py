@@ -16,10 +16,10 @@ from rowlock.admin.schemas.scope import all_schemas
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.unreadable_rows import unreadable_rows
 from rowlock.errors import ArgumentError, DatabaseUnavailable, NotMigrated, TablesTooNew
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.validation import check_int, check_span
+from rowlock.model.admin.problems import MAX_WAIT, Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.helpers.validation import check_int, check_span
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick, pick_all

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store import history, payload_schemas, workers
 from rowlock.store.admin import audit
 from rowlock.store.connections.database import Database

@@ -7,8 +7,8 @@ from collections import Counter
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from rowlock.model.log import log
-from rowlock.model.log_labels import job_fields, job_label, noun
+from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_fields, job_label, noun
 
 if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event

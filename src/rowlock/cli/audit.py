@@ -12,7 +12,7 @@ from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import After, Limit
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.schemas import covering, table_in
-from rowlock.model.validation import shortened
+from rowlock.model.helpers.validation import shortened
 
 if TYPE_CHECKING:
     from rowlock.store.admin.audit import AuditEntry

@@ -13,7 +13,7 @@ from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import cell
 from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.model.validation import MAX_ID
+from rowlock.model.helpers.validation import MAX_ID
 
 if TYPE_CHECKING:
     from rowlock.features.batches.sql import BatchStatus

@@ -16,8 +16,8 @@ from rowlock.cli.jobs import note_unknown
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, covering
-from rowlock.model.introspection import evaluate_signature
-from rowlock.model.validation import MAX_ID, pluralize
+from rowlock.model.helpers.introspection import evaluate_signature
+from rowlock.model.helpers.validation import MAX_ID, pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope

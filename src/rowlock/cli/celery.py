@@ -13,7 +13,7 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
 
 REPORT_EVERY = 500
 

@@ -11,7 +11,7 @@ from rowlock.cli import celery, output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import ImportFailure, application, relative
 from rowlock.cli.options import Application
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
 
 if TYPE_CHECKING:
     from rowlock.app import App

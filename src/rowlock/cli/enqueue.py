@@ -14,14 +14,14 @@ from rowlock.cli.error_exit import CommandError, exit_on_error, print_error
 from rowlock.cli.lookup import application_for, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Delay, Json, Priority, RunAt, parsed_run_at
 from rowlock.errors import ArgumentError, JobFailed
-from rowlock.model.validation import with_stop
+from rowlock.model.helpers.validation import with_stop
 
 if TYPE_CHECKING:
     from datetime import timedelta
 
     from rowlock.app import App
-    from rowlock.model.enqueue_options import Enqueued
-    from rowlock.model.job import Job
+    from rowlock.model.jobs.enqueue_options import Enqueued
+    from rowlock.model.jobs.job import Job
     from rowlock.store.connections.database import Database
 
 # These differ from 1, because the job exists. A script that repeated the command would enqueue a second one.
@@ -118,7 +118,7 @@ def _print_result(
     app: App, db: Database, job: Job[Any, Any], enqueued: Enqueued, timeout: timedelta, *, json: bool
 ) -> None:
     """Wait for the job, and print its result. Raises `typer.Exit` unless it succeeds."""
-    from rowlock.model.settlement import State
+    from rowlock.model.attempts.settlement import State
 
     def print_document(state: State | None, result: object = None) -> None:
         if json:

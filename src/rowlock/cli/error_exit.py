@@ -11,7 +11,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.errors import RowlockError
-from rowlock.model.masking import mask_urls
+from rowlock.model.messages.masking import mask_urls
 
 P = ParamSpec("P")
 T = TypeVar("T")

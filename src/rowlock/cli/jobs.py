@@ -27,9 +27,9 @@ from rowlock.cli.options import (
 )
 from rowlock.cli.output import instant
 from rowlock.cli.schemas import covering, table_in
-from rowlock.model.durations import humanize
-from rowlock.model.error_text import innermost_frame
-from rowlock.model.validation import MAX_ID, did_you_mean, shortened
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import MAX_ID, did_you_mean, shortened
+from rowlock.model.messages.error_text import innermost_frame
 
 if TYPE_CHECKING:
     from rowlock.app import App

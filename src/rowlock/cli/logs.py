@@ -9,8 +9,8 @@ import time
 from typing import Any, Literal
 
 from rowlock.cli.output import escaped_lines
-from rowlock.model.log import log
-from rowlock.model.log_labels import job_label
+from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_label
 
 
 class TextFormatter(logging.Formatter):

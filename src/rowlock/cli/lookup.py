@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from rowlock.cli.error_exit import CommandError
 from rowlock.errors import ArgumentError, DeclarationError, DirectCall, RowlockError, SettingsError
-from rowlock.model.error_text import is_library
-from rowlock.model.masking import mask_urls
-from rowlock.model.validation import did_you_mean
+from rowlock.model.helpers.validation import did_you_mean
+from rowlock.model.messages.error_text import is_library
+from rowlock.model.messages.masking import mask_urls
 from rowlock.worker.process.signals import SIGNALS
 from rowlock.worker.setup.app_reference import AppReference
 
 if TYPE_CHECKING:
     from rowlock.app import App
-    from rowlock.model.job import Job
+    from rowlock.model.jobs.job import Job
     from rowlock.store.connections.database import Database
 
 VARIABLE = "ROWLOCK_APP"

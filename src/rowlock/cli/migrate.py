@@ -149,8 +149,8 @@ def _print_summary(results: dict[str, list[str]], accepted: list[str] | None, *,
 
 def _lock_wait_s(given: str | None) -> float | None:
     from rowlock.errors import ArgumentError
-    from rowlock.model.durations import MILLISECOND
-    from rowlock.model.validation import check_span
+    from rowlock.model.helpers.durations import MILLISECOND
+    from rowlock.model.helpers.validation import check_span
 
     if given is None:
         return None

@@ -13,7 +13,7 @@ from typing import Any
 
 import typer
 
-from rowlock.model.durations import in_utc
+from rowlock.model.helpers.durations import in_utc
 
 STYLES = {"running": "cyan", "succeeded": "green", "dead": "red", "blocked": "yellow", "cancelled": "dim"}
 """The terminal style of each job state."""

@@ -68,7 +68,7 @@ def _margin_note(planned: RetentionPlan) -> str:
 
 
 def _row(planned: RetentionPlan) -> list[str]:
-    from rowlock.model.durations import show
+    from rowlock.model.helpers.durations import show
     from rowlock.store.schema import metadata
 
     if planned.window is not None:

@@ -17,7 +17,7 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.lookup import application, job_and_database
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.model.durations import humanize, parse_duration
+from rowlock.model.helpers.durations import humanize, parse_duration
 
 if TYPE_CHECKING:
     from rowlock.features.schedules.inspection import ScheduleInfo
@@ -147,7 +147,7 @@ def put(
       rowlock schedules put bill:42 shop.bill 30d --start-at 2027-03-01T09:00 --end-at 2028-03-01
     """
     from rowlock.errors import CorruptPayload
-    from rowlock.model.job import CallBuilder
+    from rowlock.model.jobs.job import CallBuilder
 
     options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
     with closing(application(app)) as loaded_app:

@@ -12,7 +12,7 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.error_exit import CommandError
 from rowlock.cli.lookup import application
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope

@@ -25,7 +25,7 @@ def settings(app: Application = None, json: Json = False) -> None:
       rowlock settings newsroom.main:app
       rowlock settings newsroom.main:app --json
     """
-    from rowlock.model.masking import masked
+    from rowlock.model.messages.masking import masked
     from rowlock.model.settings.settings import effective_values, has_setting, setting_bounds
 
     loaded_app = application(app)

@@ -16,7 +16,7 @@ from rowlock.cli.options import Application, DatabaseOption, Json
 
 if TYPE_CHECKING:
     from rowlock.admin.status import Status
-    from rowlock.model.problems import Problem
+    from rowlock.model.admin.problems import Problem
 
 COUNTS = ("workers", "due", "running", "retrying", "waiting", "scheduled", "dead", "blocked")
 MAX_NAMED = 20

@@ -9,9 +9,9 @@ from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
 from rowlock.declare.source_check import users_modules
 from rowlock.errors import RowlockError, StartRefused
-from rowlock.model.job import Job
-from rowlock.model.source_location import Site
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.jobs.job import Job
 from rowlock.store.connections.database import Database
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of

@@ -12,11 +12,11 @@ from typing import Any
 
 from rowlock.declare.group import JobGroup
 from rowlock.errors import DeclarationError
-from rowlock.model.job import Job
-from rowlock.model.job_options import AttemptLimits, check_caps
-from rowlock.model.limits import Limit
+from rowlock.model.helpers.validation import QUEUE_BYTES, check_int, check_text, short_repr
+from rowlock.model.jobs.job import Job
+from rowlock.model.jobs.job_options import AttemptLimits, check_caps
+from rowlock.model.jobs.limits import Limit
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, short_repr
 
 
 class Declarations:

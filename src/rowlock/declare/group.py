@@ -27,13 +27,15 @@ from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice, subscription
 from rowlock.features.results.codec import read_kept_result
 from rowlock.features.schedules.schedule import ScheduleOptions, When, check_schedulable, read_schedule
-from rowlock.model.context import Context
-from rowlock.model.durations import Duration
-from rowlock.model.group_registry import register_group, registered_groups
-from rowlock.model.introspection import annotations_of
-from rowlock.model.job import Enqueuer, Job, P, describe_as
-from rowlock.model.job_definition import Codecs
-from rowlock.model.job_options import (
+from rowlock.model.attempts.context import Context
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.introspection import annotations_of
+from rowlock.model.helpers.source_location import Site, caller, local_names, site_of, site_of_function
+from rowlock.model.helpers.validation import short_repr, with_stop
+from rowlock.model.jobs.group_registry import register_group, registered_groups
+from rowlock.model.jobs.job import Enqueuer, Job, P, describe_as
+from rowlock.model.jobs.job_definition import Codecs
+from rowlock.model.jobs.job_options import (
     AttemptLimits,
     DeclareOptions,
     Policy,
@@ -42,16 +44,14 @@ from rowlock.model.job_options import (
     read_policy,
 )
 from rowlock.model.payload.parameters import Parameters
-from rowlock.model.payload.versions import Versions
-from rowlock.model.signature import (
+from rowlock.model.payload.signature import (
     decorator_hint,
     names_around,
     read_parameters,
     require_callable_as,
     require_function,
 )
-from rowlock.model.source_location import Site, caller, local_names, site_of, site_of_function
-from rowlock.model.validation import short_repr, with_stop
+from rowlock.model.payload.versions import Versions
 
 R = TypeVar("R")
 _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]

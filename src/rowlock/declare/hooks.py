@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from rowlock.errors import DeclarationError
-from rowlock.model.context import Middleware
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import short_repr
+from rowlock.model.attempts.context import Middleware
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.helpers.source_location import caller, site_of
+from rowlock.model.helpers.validation import short_repr
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.monitoring.events import EVENTS, Hooks
 

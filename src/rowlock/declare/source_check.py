@@ -9,8 +9,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from rowlock.model.error_text import is_library
-from rowlock.model.job import Job
+from rowlock.model.jobs.job import Job
+from rowlock.model.messages.error_text import is_library
 from rowlock.worker.setup.findings import Finding
 
 CALLS_LATER = frozenset(

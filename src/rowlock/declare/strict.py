@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from rowlock.errors import DeclarationError
-from rowlock.model.job import Job
+from rowlock.model.jobs.job import Job
 from rowlock.worker.feature import features_of
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.findings import Finding

@@ -10,7 +10,7 @@ from sqlalchemy import Connection
 
 from rowlock import App
 from rowlock.demo import shop
-from rowlock.model.percentiles import BINS, bin_of
+from rowlock.model.helpers.percentiles import BINS, bin_of
 from rowlock.store.history import MINUTE, QUARTER, Counters, add, bucket_start
 from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp

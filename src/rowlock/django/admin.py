@@ -16,8 +16,8 @@ from rowlock.django.models import Job
 from rowlock.django.task_job import django_time
 from rowlock.django.views import access_of, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
-from rowlock.model.settlement import State
-from rowlock.model.validation import parsed_id
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import parsed_id
 
 PAGE_SIZE = 100
 

@@ -28,10 +28,10 @@ from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
 from rowlock.errors import DeclarationError, RowlockError, StartRefused
 from rowlock.features.results.operations import Results
-from rowlock.model.context import Context
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.job import Call, Job
-from rowlock.model.log import log
+from rowlock.model.attempts.context import Context
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.jobs.job import Call, Job
+from rowlock.model.messages.log import log
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.settings.settings import Settings, with_job_defaults
 from rowlock.store.connections.caller import is_async

@@ -10,7 +10,7 @@ from inspect import Parameter
 from typing import Any, cast
 
 from rowlock.django.compat import normalize_json
-from rowlock.model.introspection import inspect_signature
+from rowlock.model.helpers.introspection import inspect_signature
 from rowlock.model.payload.parameters import WRAPPER_KWARGS
 from rowlock.model.payload.scalars import is_lazy_text
 

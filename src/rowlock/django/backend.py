@@ -19,10 +19,10 @@ from rowlock.django.config import require_installed
 from rowlock.django.task import Task
 from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
-from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, ConfiguredJob
-from rowlock.model.log import log
-from rowlock.model.validation import parsed_id
+from rowlock.model.helpers.validation import parsed_id
+from rowlock.model.jobs.enqueue_options import Enqueued
+from rowlock.model.jobs.job import Call, ConfiguredJob
+from rowlock.model.messages.log import log
 
 
 class Backend(BaseTaskBackend):

@@ -18,8 +18,8 @@ from rowlock.django.config import in_test_environment
 from rowlock.django.hooks import has_hooks
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import RowlockError
-from rowlock.model.source_location import Site
-from rowlock.model.validation import did_you_mean
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.helpers.validation import did_you_mean
 from rowlock.worker.registry import queues_of, slots_of
 
 

@@ -13,8 +13,8 @@ from django.db import connections, router
 from django.utils.module_loading import import_string
 
 from rowlock.errors import SettingsError
+from rowlock.model.helpers.validation import did_you_mean
 from rowlock.model.settings.settings import Settings, with_errors
-from rowlock.model.validation import did_you_mean
 
 DEFAULT_MAX_ATTEMPTS = 3
 DEFAULT_TIMEOUT_S = 3_600

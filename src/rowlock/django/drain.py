@@ -17,7 +17,7 @@ from typing_extensions import override
 from rowlock.app import App
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import KitError
-from rowlock.model.job import Job
+from rowlock.model.jobs.job import Job
 from rowlock.testing.app_view import CaseAppView
 from rowlock.testing.case import MAX_LIMIT, TestApp
 from rowlock.testing.routing import OpenCase

@@ -18,7 +18,7 @@ from django.utils.module_loading import module_has_submodule
 
 from rowlock.django.compat import InvalidTask, Task
 from rowlock.django.config import get_config
-from rowlock.model.error_text import is_library
+from rowlock.model.messages.error_text import is_library
 
 tasks: dict[str, Any] = {}
 """Each task as it was declared, before any `using`."""

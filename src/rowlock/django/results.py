@@ -12,12 +12,12 @@ from rowlock.django.compat import TaskError, TaskResultStatus
 from rowlock.django.task_job import CallInfo, TaskJob
 from rowlock.errors import JobFailed, LeaseLost, NotFound, ResultError
 from rowlock.features.results import sql as results
-from rowlock.model.class_lookup import imported_class
-from rowlock.model.context import headers_of
-from rowlock.model.error_text import class_path
-from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.attempts.context import headers_of
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.class_lookup import imported_class
+from rowlock.model.jobs.job_options import MAX_ATTEMPTS
+from rowlock.model.messages.error_text import class_path
 from rowlock.model.payload import tags
-from rowlock.model.settlement import State
 from rowlock.store import failed_attempts
 from rowlock.store.admin import records
 from rowlock.store.connections.database import Database

@@ -17,8 +17,8 @@ from rowlock.django.config import get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.middleware import transaction_guard
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
+from rowlock.model.attempts.settlement import State
 from rowlock.model.settings.settings import Settings
-from rowlock.model.settlement import State
 from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.events import Event

@@ -10,12 +10,12 @@ from asgiref.sync import sync_to_async
 
 from rowlock.declare.group import JobOptions
 from rowlock.django import compat
-from rowlock.model.durations import Duration
-from rowlock.model.enqueue_options import EnqueueOptions, without_none
-from rowlock.model.introspection import annotations_of
-from rowlock.model.job import Call
-from rowlock.model.steps import Published, Signal, Until
-from rowlock.model.validation import did_you_mean
+from rowlock.model.attempts.steps import Published, Signal, Until
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.introspection import annotations_of
+from rowlock.model.helpers.validation import did_you_mean
+from rowlock.model.jobs.enqueue_options import EnqueueOptions, without_none
+from rowlock.model.jobs.job import Call
 
 # The excluded options have Django equivalents, such as `queue_name`, or don't apply to untyped arguments.
 JOB_OPTIONS = frozenset(annotations_of(JobOptions)) - {"name", "queue", "priority", "database", "signature", "typed"}

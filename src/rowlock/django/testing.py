@@ -11,9 +11,9 @@ from rowlock.django.application import get_app
 from rowlock.django.drain import Drain
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import ArgumentError, KitError
-from rowlock.model.durations import Duration
-from rowlock.model.job import Job
-from rowlock.model.log import log
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.jobs.job import Job
+from rowlock.model.messages.log import log
 from rowlock.testing import job_matching
 from rowlock.testing.case import MAX_LIMIT
 from rowlock.testing.clock import FrozenClock, Parts

@@ -22,7 +22,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from rowlock.django.application import get_app
 from rowlock.django.shared_database import request_loop
-from rowlock.model.access import Access
+from rowlock.model.admin.access import Access
 
 _ACCESS = "rowlock.access"
 

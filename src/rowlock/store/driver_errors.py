@@ -29,7 +29,7 @@ from rowlock.errors import (
     RowlockError,
     TransactionConflict,
 )
-from rowlock.model.masking import is_secret_option
+from rowlock.model.messages.masking import is_secret_option
 from rowlock.store.dialects.connector import listed
 from rowlock.store.driver.interrupts import is_system_error
 from rowlock.store.sql_context import SqlContext

@@ -10,8 +10,8 @@ from datetime import datetime
 from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.settlement import Settlement
+from rowlock.model.attempts.settlement import Settlement
+from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext

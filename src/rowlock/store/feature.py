@@ -9,10 +9,10 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 from sqlalchemy import ColumnElement, Select, Table
 from sqlalchemy.engine import Connection
 
-from rowlock.model.attachments import Attachment
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.settlement import State
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job_options import InsertPolicy
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 from sqlalchemy import ColumnElement, Select, func, literal_column, select
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.percentiles import BINS, percentile
-from rowlock.model.validation import check_int
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.percentiles import BINS, percentile
+from rowlock.model.helpers.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.row_format import MAX_CHECKED, RowFormat
@@ -55,7 +55,7 @@ class Counters(NamedTuple):
     wait_ms: int = 0
     """In microseconds, a million jobs that have waited for three hours would exceed `MAX_COUNTER`."""
     run_bins: tuple[int, ...] = _NO_BINS
-    """The number of run times in each bin of `model/percentiles.py`."""
+    """The number of run times in each bin of `model/helpers/percentiles.py`."""
     wait_bins: tuple[int, ...] = _NO_BINS
 
     @classmethod

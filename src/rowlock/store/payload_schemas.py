@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection, Transaction
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from rowlock.errors import RowlockError
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
 from rowlock.model.payload.fingerprint import without_marks
 from rowlock.store import schema

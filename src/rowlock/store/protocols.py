@@ -8,8 +8,8 @@ from typing import Any, Protocol, runtime_checkable
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import Settlement
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, ClaimTicket, LeaseRef, Peek, Renewal, SettleResult
 

@@ -13,9 +13,9 @@ from typing import Any, Generic, TypeVar
 from sqlalchemy import Column, Select
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.log import log
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.messages.log import log
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
 

@@ -16,7 +16,7 @@ from sqlalchemy import TextClause, text
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.connector import EngineRecipe

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from time import monotonic
 
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 
 
 class Wakeups:

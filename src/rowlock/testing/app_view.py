@@ -10,9 +10,9 @@ from typing import Any
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.declarations import DeclaredSchedules
-from rowlock.model.context import Context
-from rowlock.model.job import Job
-from rowlock.model.limits import Limit
+from rowlock.model.attempts.context import Context
+from rowlock.model.jobs.job import Job
+from rowlock.model.jobs.limits import Limit
 from rowlock.model.settings.settings import Settings
 from rowlock.store.connections.caller import Binding
 from rowlock.store.connections.database import Database

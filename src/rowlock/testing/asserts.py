@@ -7,9 +7,9 @@ from datetime import datetime
 from traceback import format_exception_only
 from typing import Any
 
-from rowlock.model.job import Job
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.jobs.job import Job
 from rowlock.store.admin.records import JobRecord
 from rowlock.testing.job_matching import EnqueuedJob, JobMatcher
 

@@ -21,13 +21,13 @@ from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules.changes import register
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.steps.inspection import StepInfo, of_job
-from rowlock.model.context import Context
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.frozen_errors import keeps_frozen_errors
-from rowlock.model.job import Job
-from rowlock.model.log import log
-from rowlock.model.settlement import State
-from rowlock.model.validation import check_int, check_span, short_repr
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
+from rowlock.model.helpers.validation import check_int, check_span, short_repr
+from rowlock.model.jobs.job import Job
+from rowlock.model.messages.log import log
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.connections import lost_writes

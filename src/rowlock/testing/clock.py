@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
 from rowlock.errors import ArgumentError
-from rowlock.model.durations import Duration
-from rowlock.model.validation import check_span
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.validation import check_span
 
 LONGEST = timedelta(days=36_525)
 """The maximum that one call can advance the clock: 100 years."""

@@ -17,9 +17,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 
-from rowlock.model.context import Context
-from rowlock.model.job import Job
-from rowlock.model.outcomes import Retry
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.outcomes import Retry
+from rowlock.model.jobs.job import Job
 from rowlock.worker.attempts.stray_tasks import open_here
 
 

@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 
 from rowlock.app import App
 from rowlock.errors import KitError
-from rowlock.model.job import Job
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.job import Job
 from rowlock.store.connections.registry import in_current_schema
 from rowlock.testing import routing
 from rowlock.testing.case import TestApp

@@ -11,9 +11,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError
 from rowlock.features.debounce.merge import merge_all
-from rowlock.model.job import Job
-from rowlock.model.settlement import State
-from rowlock.model.validation import short_repr
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.jobs.job import Job
 from rowlock.store import payload_schemas
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Filter, JobRecord

@@ -11,9 +11,9 @@ import msgspec
 
 from rowlock.errors import KitError
 from rowlock.features.debounce.sql import count_calls
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
 from rowlock.model.settings.settings import RuntimeSettings
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
 from rowlock.store.admin.counts import counts
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.telemetry import attach_telemetry

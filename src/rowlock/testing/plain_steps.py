@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from rowlock.errors import KitError
-from rowlock.model.steps import ChildrenWait, Patched, Published, Request, SignalWait
+from rowlock.model.attempts.steps import ChildrenWait, Patched, Published, Request, SignalWait
 
 
 class PlainSteps:

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 
 from rowlock.errors import KitError, RowlockError
-from rowlock.model.masking import masked
+from rowlock.model.messages.masking import masked
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import Databases
 from rowlock.store.connections.targets import given_engines

@@ -9,8 +9,8 @@ from typing import Any, Protocol
 from rowlock.admin.filters import checked_timeout
 from rowlock.errors import NotFinished
 from rowlock.features.results.operations import Results
-from rowlock.model.durations import Duration
-from rowlock.model.job import Job
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.jobs.job import Job
 from rowlock.worker.setup.application import AppView
 
 

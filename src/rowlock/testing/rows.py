@@ -12,9 +12,9 @@ from rowlock.errors import KitError, StartRefused
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.startup_check import refuse_missing
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
-from rowlock.model.context import Context
-from rowlock.model.error_text import error_class
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.model.messages.error_text import error_class
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import aware

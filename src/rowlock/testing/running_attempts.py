@@ -15,11 +15,11 @@ from typing import NamedTuple, cast
 from rowlock.errors import KitError
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.lease import LeasedRows
-from rowlock.model.context import Context
-from rowlock.model.durations import whole_ms
-from rowlock.model.error_text import handler_traceback
-from rowlock.model.log import log
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.stop import StopReason
+from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.messages.error_text import handler_traceback
+from rowlock.model.messages.log import log
 from rowlock.store.jobs.cancel_requests import cancels_of_running
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef

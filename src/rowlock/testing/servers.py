@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import ArgumentError, KitError, MissingDriver
-from rowlock.model.masking import masked
+from rowlock.model.messages.masking import masked
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.targets import url_of
 from rowlock.store.sql_context import SqlContext

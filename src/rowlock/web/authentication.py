@@ -15,8 +15,8 @@ from ipaddress import ip_address
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from rowlock.model.access import Access
-from rowlock.model.log import log
+from rowlock.model.admin.access import Access
+from rowlock.model.messages.log import log
 from rowlock.model.settings.url import Password
 from rowlock.store.admin import logins
 from rowlock.store.connections.database import Database

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rowlock.features.steps.outstanding_compensations import COMPENSATION_JOBS
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.cancel import CANCELS
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.jobs import transitions

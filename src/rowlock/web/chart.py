@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from rowlock.model.durations import humanize
+from rowlock.model.helpers.durations import humanize
 from rowlock.store.history import MINUTE, Counters, combined
 from rowlock.web.formatting import duration
 

@@ -23,10 +23,10 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.admin.schemas.scope import listed
 from rowlock.errors import DeclarationError
-from rowlock.model.access import Access, Authorize
-from rowlock.model.durations import humanize
-from rowlock.model.error_text import frames_of, innermost_frame
-from rowlock.model.job_filter import FILTERS
+from rowlock.model.admin.access import Access, Authorize
+from rowlock.model.admin.job_filter import FILTERS
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.messages.error_text import frames_of, innermost_frame
 from rowlock.store.admin import one_time_forms
 from rowlock.web import formatting
 from rowlock.web.authentication import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender

@@ -12,7 +12,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.types import Scope
 
 from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
 
 URL_BYTES = 32_768

@@ -6,13 +6,13 @@ import json
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from rowlock.model.context import headers_of
-from rowlock.model.durations import humanize
-from rowlock.model.enqueue_options import OWN_HEADER_PREFIX, TASK_HEADER
-from rowlock.model.error_text import innermost_frame
-from rowlock.model.problems import Problem
-from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
-from rowlock.model.validation import pluralize, shortened, with_stop
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.context import headers_of
+from rowlock.model.attempts.settlement import Ending, ErrorCategory, Phase, State
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import pluralize, shortened, with_stop
+from rowlock.model.jobs.enqueue_options import OWN_HEADER_PREFIX, TASK_HEADER
+from rowlock.model.messages.error_text import innermost_frame
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 

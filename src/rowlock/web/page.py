@@ -20,9 +20,9 @@ from rowlock.admin.queues import Queues, table_queues
 from rowlock.admin.schemas.scope import Scope, all_schemas
 from rowlock.admin.workers import Workers
 from rowlock.features.schedules.operations import Schedules
-from rowlock.model.access import Access
-from rowlock.model.settlement import State
-from rowlock.model.validation import parsed_id, short_repr
+from rowlock.model.admin.access import Access
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import parsed_id, short_repr
 from rowlock.store.admin.counts import unresolved
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick

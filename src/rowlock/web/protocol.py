@@ -9,7 +9,7 @@ from typing import ClassVar
 from typing_extensions import override
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 
 TIMEOUT_S = 20.0
 """How long a client may take to send its whole request, and again to read the response."""

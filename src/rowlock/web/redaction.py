@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rowlock.admin.schemas.sums import SharedFailure
-from rowlock.model.access import Access
+from rowlock.model.admin.access import Access
 from rowlock.store.admin.explain import HIDDEN, Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.failed_attempts import FailedAttempt

@@ -7,7 +7,7 @@ import threading
 from time import monotonic
 
 from rowlock.admin.status import Status, status
-from rowlock.model.problems import MAX_WAIT
+from rowlock.model.admin.problems import MAX_WAIT
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.setup.application import AppView

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
-from rowlock.model.job import Job
-from rowlock.model.problems import Problem
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.job import Job
 from rowlock.store.admin.counts import Count
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import StoreFeature

@@ -11,14 +11,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rowlock.errors import HandlerKilled, StartRefused
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import whole_ms
-from rowlock.model.job import Job, open_steps
-from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.log import log
-from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settings.settings import serves_schema, workers_for
-from rowlock.model.settlement import (
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.settlement import (
     Blocked,
     Cancelled,
     End,
@@ -30,7 +24,13 @@ from rowlock.model.settlement import (
     decide,
     is_retried,
 )
-from rowlock.model.steps import AttemptSteps
+from rowlock.model.attempts.steps import AttemptSteps
+from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.jobs.job import Job, open_steps
+from rowlock.model.jobs.job_options import MAX_ATTEMPTS
+from rowlock.model.messages.log import log
+from rowlock.model.payload.fingerprint import without_marks
+from rowlock.model.settings.settings import serves_schema, workers_for
 from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.connections.database import Database
 from rowlock.store.types import ByVersion, Claimed, ClaimScope, JobVersion, VersionSet

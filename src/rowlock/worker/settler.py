@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from rowlock.model.settlement import Settlement, State
+from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.protocols import PooledSource

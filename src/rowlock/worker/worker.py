@@ -10,8 +10,8 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.connections.query_priority import QueryPriority, with_priority

@@ -18,7 +18,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from rowlock.admin.filters import checked_by
 from rowlock.admin.schemas.scope import Scope
 from rowlock.errors import ArgumentError
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord

@@ -8,9 +8,9 @@ from operator import attrgetter
 
 from rowlock.admin.diagnosis import dead_letters, of_groups
 from rowlock.admin.schemas.sums import SharedFailure, grouped
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.counts import OTHERS
 
 _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCKED, ProblemKind.DEAD: State.DEAD}

@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import FAILURE_KEY, SharedFailure, grouped, shared_failures, sum_failures, sum_queues
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
 from rowlock.store.admin.records import listed

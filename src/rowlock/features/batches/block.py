@@ -20,9 +20,9 @@ from sqlalchemy.exc import SQLAlchemyError
 from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
 from rowlock.features.batches.sql import EnqueuedCallback, end_empty
-from rowlock.model.batches import Batch
-from rowlock.model.frozen_errors import keeps_frozen_errors
-from rowlock.model.job import Call
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
+from rowlock.model.jobs.job import Call
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.caller import AMBIENT, Binding, async_connection, sync_connection
 from rowlock.store.connections.database import Database

@@ -15,10 +15,10 @@ from rowlock.errors import ArgumentError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, EnqueueCallback, EnqueuedCallback, Parent
-from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, as_call, insert_policy
-from rowlock.model.limits import fill
-from rowlock.model.stored_call import StoredCall, check_stored
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.job import Call, as_call, insert_policy
+from rowlock.model.jobs.limits import fill
+from rowlock.model.jobs.stored_call import StoredCall, check_stored
 from rowlock.store import schema
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.row_format import RowFormat

@@ -7,7 +7,7 @@ from typing import Self
 
 from typing_extensions import override
 
-from rowlock.model.late_argument import LateArgument
+from rowlock.model.payload.late_argument import LateArgument
 
 
 @dataclass(frozen=True)

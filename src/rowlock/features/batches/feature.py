@@ -15,9 +15,9 @@ from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
 from rowlock.features.batches.callbacks import ROW_FORMAT
 from rowlock.features.batches.problems import problems
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.problems import Problem
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, JobSet, NewJobs, TableRetention

@@ -9,8 +9,8 @@ from time import monotonic
 
 from rowlock.features.batches.callbacks import end_batches, end_batches_of
 from rowlock.features.batches.sql import PAGE, EndedPage, any_open
-from rowlock.model.batched import batched
-from rowlock.model.log import log
+from rowlock.model.helpers.batched import batched
+from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe
 from rowlock.store.types import Claimed

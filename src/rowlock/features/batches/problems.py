@@ -10,9 +10,9 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.batches.sql import NOT_ENDED
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now

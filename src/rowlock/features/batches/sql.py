@@ -18,10 +18,10 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.batches.ended import BatchEnded
-from rowlock.model.batched import batched
-from rowlock.model.batches import Batch
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.settlement import State
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.store import schema
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.dialects.base import fetch

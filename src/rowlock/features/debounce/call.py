@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from enum import StrEnum
 
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.stored_call import StoredCall
-from rowlock.model.stored_times import StoredTime
+from rowlock.model.helpers.stored_times import StoredTime
+from rowlock.model.jobs.job_options import InsertPolicy
+from rowlock.model.jobs.stored_call import StoredCall
 
 
 class CallStatus(StrEnum):

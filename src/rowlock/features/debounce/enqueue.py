@@ -15,9 +15,9 @@ from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus, DebouncedCall
 from rowlock.features.debounce.commit_order import mark_at_commit
 from rowlock.features.debounce.merge import Merge
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job_options import InsertPolicy
 from rowlock.store.sql_context import SqlContext, database_now
 
 

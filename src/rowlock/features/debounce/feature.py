@@ -13,8 +13,8 @@ from rowlock.features.debounce import postponed, sql, successors
 from rowlock.features.debounce.call import CallStatus, PromotionPolicy
 from rowlock.features.debounce.enqueue import AppendCalls
 from rowlock.features.debounce.merge import last_call
-from rowlock.model.problems import Problem
-from rowlock.model.settlement import DEBOUNCED, State
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.settlement import DEBOUNCED, State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import EnqueueWrites, NewJobs

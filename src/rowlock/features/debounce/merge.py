@@ -14,9 +14,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus, DebouncedCall, PromotionPolicy
-from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.attempts.settlement import DEBOUNCED, KNOWN_HOLDS, Hold, State
+from rowlock.model.jobs.enqueue_options import Enqueued
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import DEBOUNCED, KNOWN_HOLDS, Hold, State
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import SqlContext, database_now

@@ -9,9 +9,9 @@ from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce import sql
-from rowlock.model.durations import humanize
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import humanize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now

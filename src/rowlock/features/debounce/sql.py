@@ -11,10 +11,10 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.debounce.call import CallStatus, DebouncedCall
-from rowlock.model.batched import batched
-from rowlock.model.enqueue_options import EARLIEST
-from rowlock.model.settlement import Hold
-from rowlock.model.stored_call import check_stored
+from rowlock.model.attempts.settlement import Hold
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.enqueue_options import EARLIEST
+from rowlock.model.jobs.stored_call import check_stored
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.jobs import transitions

@@ -11,10 +11,10 @@ from sqlalchemy.engine import Connection
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
 from rowlock.features.debounce.merge import last_call
-from rowlock.model.durations import humanize
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from rowlock.features.expiry.sql import cancel_expired, next_expiry
-from rowlock.model.log import log
-from rowlock.model.settlement import ErrorCategory
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.settlement import ErrorCategory
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from sqlalchemy import and_, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.progress import Progress
+from rowlock.model.attempts.progress import Progress
 from rowlock.store import schema
 from rowlock.store.feature import Attached
 from rowlock.store.sql_context import SqlContext

@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql import local_defaults, startup_check
 from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.worker import SubscriptionWorker
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database
 from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.consumer import Consumer, ConsumerServices

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.queue_tables.model.subscription import Subscription, slots_of_subscription
-from rowlock.model.problems import Problem
+from rowlock.model.admin.problems import Problem
 from rowlock.store.connections.database import Database
 from rowlock.worker.consumer import Consumer, ConsumerFeature
 from rowlock.worker.feature import ConsumedTable

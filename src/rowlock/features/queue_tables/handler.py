@@ -12,11 +12,11 @@ from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
-from rowlock.model.durations import whole_ms
-from rowlock.model.log import log
-from rowlock.model.outcomes import Dead, Retry
+from rowlock.model.attempts.outcomes import Dead, Retry
+from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
+from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import Settings, configured_lease
-from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec

@@ -10,9 +10,9 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.counts import held_groups
-from rowlock.model.durations import humanize
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.validation import pluralize, short_repr
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import pluralize, short_repr
 from rowlock.store.sql_context import SqlContext, database_now
 
 

@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.model.frozen_errors import keeps_frozen_errors
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import lock_timeouts_translated

@@ -16,8 +16,8 @@ from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.protocols import Skip
 from rowlock.store.types import MovedJob

@@ -7,13 +7,13 @@ from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, ResultError
-from rowlock.model.attachments import Attachment
-from rowlock.model.durations import MAX_DELAY, whole_ms
-from rowlock.model.outcomes import AckWith
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.outcomes import AckWith
+from rowlock.model.attempts.settlement import is_outcome
+from rowlock.model.helpers.durations import MAX_DELAY, whole_ms
+from rowlock.model.helpers.validation import check_span
+from rowlock.model.jobs.return_type import read_result_type
 from rowlock.model.payload.codec import WireType, wire_type
-from rowlock.model.return_type import read_result_type
-from rowlock.model.settlement import is_outcome
-from rowlock.model.validation import check_span
 
 
 def result_attachment(json: str, keep_ms: int) -> Attachment:

@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from rowlock.features.results import sql
 from rowlock.features.results.poller import ResultPoller
-from rowlock.model.job import Job
-from rowlock.model.return_type import returns_value
+from rowlock.model.jobs.job import Job
+from rowlock.model.jobs.return_type import returns_value
 from rowlock.store import schema
 from rowlock.store.feature import Attached, TableRetention
 from rowlock.store.sql_context import SqlContext

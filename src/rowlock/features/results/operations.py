@@ -16,10 +16,10 @@ from rowlock.admin.jobs import StoredJobs
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import Found, find
-from rowlock.model.durations import Duration
-from rowlock.model.job import Job
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.jobs.job import Job
 from rowlock.model.payload import tags
-from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.connections.database import Database

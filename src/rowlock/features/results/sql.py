@@ -10,8 +10,8 @@ import msgspec
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached

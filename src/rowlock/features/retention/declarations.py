@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle, dedupe_floor
 from rowlock.features.retention.registry import Lifecycles
-from rowlock.model.durations import Duration
-from rowlock.model.job import Job
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.jobs.job import Job
 
 
 class RetentionDeclarations:

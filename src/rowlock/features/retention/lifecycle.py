@@ -9,9 +9,9 @@ from typing import Any, Final, Literal, Never, TypeAlias, cast
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
-from rowlock.model.durations import Duration, show
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.validation import check_span, short_repr, with_stop
+from rowlock.model.helpers.durations import Duration, show
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.helpers.validation import check_span, short_repr, with_stop
 
 LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event", "audit"]
 CLASSES: Final[tuple[LifecycleClass, ...]] = ("record", "transient", "telemetry", "event", "audit")

@@ -13,7 +13,7 @@ from rowlock.features.retention.sql import count_due, next_due
 from rowlock.features.retention.sweep_lease import peek
 from rowlock.features.retention.tables import SweptTable
 from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
-from rowlock.model.error_text import error_class
+from rowlock.model.messages.error_text import error_class
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import aware
 

@@ -21,8 +21,8 @@ from rowlock.features.retention.tables import (
     table_of,
     time_of,
 )
-from rowlock.model.settlement import State
-from rowlock.model.validation import check_text, short_repr
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import check_text, short_repr
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
 from rowlock.store.sql_context import SqlContext

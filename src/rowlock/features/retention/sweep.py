@@ -18,8 +18,8 @@ from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
-from rowlock.model.batched import batched
-from rowlock.model.error_text import error_class
+from rowlock.model.helpers.batched import batched
+from rowlock.model.messages.error_text import error_class
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.dialects.time_columns import Key

@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError
 
 from rowlock.errors import LeaseLost
-from rowlock.model.durations import whole_ms
+from rowlock.model.helpers.durations import whole_ms
 from rowlock.store import schema
 from rowlock.store.sql_context import SqlContext, database_now
 

@@ -16,8 +16,8 @@ from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.migrations import verify_version

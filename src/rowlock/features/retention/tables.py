@@ -13,8 +13,8 @@ from sqlalchemy import Column, ColumnElement, Table
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle
-from rowlock.model import columns as declared
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers import columns as declared
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.sql_context import SqlContext
 

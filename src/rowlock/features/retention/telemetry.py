@@ -8,7 +8,7 @@ from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
 from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.telemetry import TELEMETRY, holder

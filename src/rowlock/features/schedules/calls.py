@@ -8,11 +8,11 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from rowlock.errors import ArgumentError
-from rowlock.model.calls import shared_connection
-from rowlock.model.enqueue_options import CallOptions
-from rowlock.model.job import Call, CallBuilder, Job, as_call
+from rowlock.model.jobs.calls import shared_connection
+from rowlock.model.jobs.enqueue_options import CallOptions
+from rowlock.model.jobs.job import Call, CallBuilder, Job, as_call
+from rowlock.model.jobs.stored_call import StoredCall, StoredOptions, check_stored
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.stored_call import StoredCall, StoredOptions, check_stored
 
 UNSUPPORTED_OPTIONS = ("run_at", "delay", "batch", "debounce", "debounce_max")
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rowlock.features.schedules.cron import MINUTE
 from rowlock.features.schedules.schedule import Schedule, Trigger
-from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
 
 MAX_RUNS = 256
 """The maximum number of runs of one schedule in one transaction."""

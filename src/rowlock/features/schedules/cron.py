@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_describe import describe
 from rowlock.features.schedules.cron_parser import FIELDS, LAST, parse
-from rowlock.model.validation import check_int, short_repr
+from rowlock.model.helpers.validation import check_int, short_repr
 
 MINUTE = timedelta(minutes=1)
 COUNT_MAX = 10_000

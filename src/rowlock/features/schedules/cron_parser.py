@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from rowlock.errors import ArgumentError
-from rowlock.model.durations import parse_duration
+from rowlock.model.helpers.durations import parse_duration
 
 TEXT_BYTES = 512
 

@@ -9,9 +9,9 @@ from typing import Any, cast
 from rowlock.errors import DeclarationError
 from rowlock.features.schedules.calls import checked_call
 from rowlock.features.schedules.schedule import Schedule, schedule_of
-from rowlock.model.job import Call, Job
-from rowlock.model.source_location import Site
-from rowlock.model.validation import KEY_BYTES, check_text, short_repr
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.helpers.validation import KEY_BYTES, check_text, short_repr
+from rowlock.model.jobs.job import Call, Job
 from rowlock.worker.setup.application import AppView
 
 

@@ -22,11 +22,11 @@ from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, withou
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
 from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, Job, insert_policy
-from rowlock.model.log import log
-from rowlock.model.scheduled_time import with_scheduled_time
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Call, Job, insert_policy
+from rowlock.model.jobs.scheduled_time import with_scheduled_time
+from rowlock.model.messages.log import log
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.enqueue import insert_jobs

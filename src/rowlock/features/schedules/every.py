@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
-from rowlock.model.durations import MILLISECOND, Duration, whole_ms
-from rowlock.model.validation import check_span, pluralize
+from rowlock.model.helpers.durations import MILLISECOND, Duration, whole_ms
+from rowlock.model.helpers.validation import check_span, pluralize
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _END = datetime.max.replace(tzinfo=UTC)

@@ -14,7 +14,7 @@ from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, is_name_taken
 from rowlock.features.schedules.sql import ROW_FORMAT, ScheduleRow
-from rowlock.model.problems import Problem
+from rowlock.model.admin.problems import Problem
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.worker.feature import Feature, ServiceContext

@@ -26,11 +26,11 @@ from rowlock.features.schedules.resolver import (
 )
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
-from rowlock.model.durations import humanize
-from rowlock.model.problems import MAX_WAIT, Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import did_you_mean, pluralize
+from rowlock.model.admin.problems import MAX_WAIT, Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import humanize
+from rowlock.model.helpers.validation import did_you_mean, pluralize
+from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.store import payload_schemas
 from rowlock.store.admin.records import listed, phase_of
 from rowlock.store.connections.database import Database

@@ -16,10 +16,10 @@ from rowlock.features.schedules.declarations import Definition, checked_names, d
 from rowlock.features.schedules.inspection import ScheduleInfo
 from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
 from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_of
-from rowlock.model.calls import shared_connection
-from rowlock.model.enqueue_options import Enqueued
-from rowlock.model.job import Call, ConfiguredJob, insert_policy
-from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, short_repr
+from rowlock.model.helpers.validation import KEY_BYTES, check_int, check_text, did_you_mean, short_repr
+from rowlock.model.jobs.calls import shared_connection
+from rowlock.model.jobs.enqueue_options import Enqueued
+from rowlock.model.jobs.job import Call, ConfiguredJob, insert_policy
 from rowlock.store.admin import audit
 from rowlock.store.connections.caller import Async, Sync, Write
 from rowlock.store.connections.database import Database

@@ -8,7 +8,7 @@ from rowlock.features.schedules.calls import restore_call
 from rowlock.features.schedules.declarations import Definition, declared_schedules
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
 from rowlock.features.schedules.sql import Fault, ScheduleRow
-from rowlock.model.job import Call
+from rowlock.model.jobs.job import Call
 from rowlock.store.connections.database import Database
 from rowlock.worker.setup.application import AppView
 

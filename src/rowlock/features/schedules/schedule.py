@@ -14,9 +14,9 @@ from typing import Any, Literal, TypeAlias, TypedDict
 from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.features.schedules.cron import MINUTE, Cron
 from rowlock.features.schedules.every import EPOCH, Every
-from rowlock.model.durations import MILLISECOND, Duration
+from rowlock.model.helpers.durations import MILLISECOND, Duration
+from rowlock.model.helpers.validation import check_span, short_repr
 from rowlock.model.payload.parameters import Parameters
-from rowlock.model.validation import check_span, short_repr
 
 CATCH_UP_MAX = timedelta(days=7)
 MAX_TRIGGERS = 100

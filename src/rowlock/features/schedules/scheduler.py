@@ -16,9 +16,9 @@ from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertError
 from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_ADVICE, Resolver, is_name_taken, reason
 from rowlock.features.schedules.sql import Fault, Position
-from rowlock.model.batched import batched
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store import payload_schemas
 from rowlock.store.connections.database import Database
 from rowlock.store.probes import Probe

@@ -19,10 +19,10 @@ import msgspec
 from sqlalchemy import ColumnElement, Select, String, cast, func, or_, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.enqueue_options import EARLIEST
-from rowlock.model.settlement import State
-from rowlock.model.stored_call import StoredCall
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.enqueue_options import EARLIEST
+from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import announced_since

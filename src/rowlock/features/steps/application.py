@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Job
 from rowlock.store.connections.database import Database
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.setup.application import AppView

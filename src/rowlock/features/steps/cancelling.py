@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps.waking import PAGE, make_due
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import CANCELS, cancel_or_request
 from rowlock.store.admin.records import Filter

@@ -13,12 +13,12 @@ from rowlock.errors import ArgumentError, StepError
 from rowlock.features.steps import ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.rows import Checkpoint, Child, Children
-from rowlock.model.batched import batched
-from rowlock.model.batches import Batch
-from rowlock.model.calls import shared_connection
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, Job
-from rowlock.model.settlement import State
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.calls import shared_connection
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Call, Job
 from rowlock.store import schema
 from rowlock.store.admin.bulk import BATCH
 from rowlock.store.admin.replay import Replay

@@ -10,13 +10,13 @@ from types import FunctionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_overloads
 
 from rowlock.errors import ArgumentError, DeclarationError, EncodeError
-from rowlock.model.introspection import annotations_of
+from rowlock.model.attempts.steps import Published, Signal
+from rowlock.model.helpers.introspection import annotations_of
+from rowlock.model.helpers.validation import short_repr
 from rowlock.model.payload.codec import WireType, wire_type
+from rowlock.model.payload.signature import is_outcome_type, members_of, names_around, resolve_annotation
 from rowlock.model.payload.signature_changes import with_fields
 from rowlock.model.payload.standard_value import STANDARD
-from rowlock.model.signature import is_outcome_type, members_of, names_around, resolve_annotation
-from rowlock.model.steps import Published, Signal
-from rowlock.model.validation import short_repr
 
 _UNTYPED = WireType[Any](None, "the result", STANDARD, allows_tags=True)
 

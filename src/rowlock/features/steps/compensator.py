@@ -7,7 +7,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
 from rowlock.store.types import Claimed

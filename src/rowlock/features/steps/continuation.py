@@ -15,8 +15,8 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import RowlockError, StepError
 from rowlock.features.steps import sql
 from rowlock.features.steps.rows import PUBLISHED, START, StepStatus
-from rowlock.model.batched import batched
-from rowlock.model.job import Job
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.job import Job
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions

@@ -12,8 +12,8 @@ from typing_extensions import override
 
 from rowlock.features.steps import continuation, inspection, ordered_locks, outstanding_compensations, sql, waking
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
-from rowlock.model.problems import Problem
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import Problem
+from rowlock.model.attempts.settlement import State
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.feature import Attached, EnqueueWrites, NewJobs

@@ -16,11 +16,11 @@ from rowlock.features.steps import outstanding_compensations
 from rowlock.features.steps.rows import CALLS, FATAL, OUTSTANDING, PUBLISHED, START, StepKind, StepStatus
 from rowlock.features.steps.sql import UNREAD, failures_to_force
 from rowlock.features.steps.waking import signals, waiting_parents
-from rowlock.model.durations import humanize, in_utc
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import Hold, State
-from rowlock.model.steps import Compensation
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import Hold, State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.helpers.durations import humanize, in_utc
+from rowlock.model.helpers.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.admin.by_state import IS_WAIT
 from rowlock.store.admin.counts import table_of

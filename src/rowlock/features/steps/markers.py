@@ -12,13 +12,21 @@ from rowlock.features.steps import children, ordered_locks, sql
 from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.journal import POINT_KEY, Failure, Journal, on_own_connection
 from rowlock.features.steps.rows import Checkpoint, StepKind, StepStatus, key_of
-from rowlock.model.durations import MAX_DELAY
-from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call, Job, insert_policy
-from rowlock.model.outcomes import Snooze
-from rowlock.model.steps import POINT, AddCompensation, CancelAfter, DropCompensation, Marker, Patched, PointOfNoReturn
-from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import check_span, short_repr
+from rowlock.model.attempts.outcomes import Snooze
+from rowlock.model.attempts.steps import (
+    POINT,
+    AddCompensation,
+    CancelAfter,
+    DropCompensation,
+    Marker,
+    Patched,
+    PointOfNoReturn,
+)
+from rowlock.model.helpers.durations import MAX_DELAY
+from rowlock.model.helpers.validation import check_span, short_repr
+from rowlock.model.jobs.enqueue_options import EnqueueRequest
+from rowlock.model.jobs.job import Call, Job, insert_policy
+from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue
 

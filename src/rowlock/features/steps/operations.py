@@ -17,12 +17,20 @@ from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.codecs import encode_signal, published_codec, signal_codec
 from rowlock.features.steps.inspection import JobSteps, of_job
 from rowlock.features.steps.rows import PUBLISHED
-from rowlock.model.durations import MAX_DELAY, Duration, whole_ms
-from rowlock.model.enqueue_options import CallOptions
-from rowlock.model.job import Job
-from rowlock.model.settlement import State
-from rowlock.model.steps import NAME_BYTES, AttemptSteps, Compensation, Published, Signal, Until, declared_signals
-from rowlock.model.validation import check_int, check_text, did_you_mean, short_repr
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import (
+    NAME_BYTES,
+    AttemptSteps,
+    Compensation,
+    Published,
+    Signal,
+    Until,
+    declared_signals,
+)
+from rowlock.model.helpers.durations import MAX_DELAY, Duration, whole_ms
+from rowlock.model.helpers.validation import check_int, check_text, did_you_mean, short_repr
+from rowlock.model.jobs.enqueue_options import CallOptions
+from rowlock.model.jobs.job import Job
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.records import MAX_ID

@@ -16,8 +16,8 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Job
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 

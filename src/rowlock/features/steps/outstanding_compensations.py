@@ -12,11 +12,11 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps.rows import OUTSTANDING, StepKind, StepStatus
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import State
-from rowlock.model.steps import Compensation
-from rowlock.model.stored_call import StoredCall
-from rowlock.model.validation import pluralize
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import cancel_or_request

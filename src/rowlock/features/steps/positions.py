@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.by_state import IS_WAIT, LATEST_STEP, WAS_TRIED
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch

@@ -14,14 +14,14 @@ from rowlock.features.steps.application import StepsApp
 from rowlock.features.steps.codecs import json_codec, signal_codec
 from rowlock.features.steps.journal import Failure, Journal, on_own_connection, result_of
 from rowlock.features.steps.rows import CHILDREN_ENDED, Checkpoint, ChildFailure, Children, StepKind, StepStatus
-from rowlock.model.durations import MAX_DELAY
-from rowlock.model.enqueue_options import instant
-from rowlock.model.job import Call, insert_policy
-from rowlock.model.outcomes import Waits
-from rowlock.model.return_type import returns_value
-from rowlock.model.settlement import DECISIONS, State
-from rowlock.model.steps import ChildrenWait, SignalWait, Sleep, Wait, waits_for
-from rowlock.model.validation import check_span, with_stop
+from rowlock.model.attempts.outcomes import Waits
+from rowlock.model.attempts.settlement import DECISIONS, State
+from rowlock.model.attempts.steps import ChildrenWait, SignalWait, Sleep, Wait, waits_for
+from rowlock.model.helpers.durations import MAX_DELAY
+from rowlock.model.helpers.validation import check_span, with_stop
+from rowlock.model.jobs.enqueue_options import instant
+from rowlock.model.jobs.job import Call, insert_policy
+from rowlock.model.jobs.return_type import returns_value
 from rowlock.store.admin.replay import Replay
 from rowlock.store.connections.operation import Operation
 from rowlock.store.payload_schemas import save_for_enqueue

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.steps import cancelling, sql, waking
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.probes import Probe
 from rowlock.store.types import Claimed

@@ -19,10 +19,10 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.steps import sql
 from rowlock.features.steps.rows import CHILDREN_ENDED
-from rowlock.model.log import log
-from rowlock.model.log_labels import job_fields, job_label
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_fields, job_label
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions

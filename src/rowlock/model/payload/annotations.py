@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar, cast, get_args, get_origin
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import annotations_of, evaluate_field
+from rowlock.model.helpers.introspection import annotations_of, evaluate_field
 
 
 @dataclass(frozen=True, slots=True)

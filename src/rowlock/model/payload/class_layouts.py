@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_ar
 import msgspec
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import annotations_of, inspect_signature
+from rowlock.model.helpers.introspection import annotations_of, inspect_signature
 from rowlock.model.payload.annotations import Place, field_hints
 from rowlock.model.payload.class_shape import Layout
 

@@ -21,7 +21,7 @@ from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import refuse_depth
 from rowlock.model.payload.fingerprint import canonical, fingerprint
 from rowlock.model.payload.shape import Shape, TypeMismatch
-from rowlock.model.signature import plain_type
+from rowlock.model.payload.signature import plain_type
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Final, ForwardRef, Literal, NewType, TypeVar, Union, get_args, get_origin
 
-from rowlock.model.introspection import is_type_alias
+from rowlock.model.helpers.introspection import is_type_alias
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of, reader_of
 from rowlock.model.payload.class_shape import ClassShape
@@ -39,9 +39,9 @@ from rowlock.model.payload.pydantic_types import (
 )
 from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS, scalar_of
 from rowlock.model.payload.shape import Shape
+from rowlock.model.payload.signature import members_of, plain_type
 from rowlock.model.payload.standard_value import open_model_shape
 from rowlock.model.payload.unions import Member, union_shape
-from rowlock.model.signature import members_of, plain_type
 
 _DEPTH_LIMIT = 100
 _ACCEPTED = (

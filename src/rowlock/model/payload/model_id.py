@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_args
 from uuid import UUID
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import evaluate_field
+from rowlock.model.helpers.introspection import evaluate_field
 
 KEY_TYPES: tuple[type, ...] = (int, str, UUID)
 _HIDDEN = "**********"

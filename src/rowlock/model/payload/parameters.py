@@ -17,8 +17,8 @@ from typing import Any, cast, get_args, get_origin
 import msgspec
 
 from rowlock.errors import ArgumentError, CorruptPayload
-from rowlock.model.context import Context
-from rowlock.model.late_argument import LateArgument
+from rowlock.model.attempts.context import Context
+from rowlock.model.helpers.validation import did_you_mean, pluralize
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of
 from rowlock.model.payload.codec import WireType, bytes_of
@@ -35,9 +35,9 @@ from rowlock.model.payload.fingerprint import (
     VAR_KWARGS,
     Schema,
 )
+from rowlock.model.payload.late_argument import LateArgument
 from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json
-from rowlock.model.signature import is_annotated_as
-from rowlock.model.validation import did_you_mean, pluralize
+from rowlock.model.payload.signature import is_annotated_as
 
 Arguments = dict[str, Any]
 

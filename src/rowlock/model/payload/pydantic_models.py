@@ -16,7 +16,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from rowlock.model.class_lookup import imported_class
+from rowlock.model.helpers.class_lookup import imported_class
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.shape import TypeMismatch
 

@@ -11,7 +11,7 @@ from rowlock.errors import ArgumentError, CorruptPayload, DeclarationError, Enco
 from rowlock.model.payload.codec import is_json_object
 from rowlock.model.payload.fingerprint import marks_of, without_marks
 from rowlock.model.payload.parameters import Arguments, Parameters
-from rowlock.model.signature import names_around, read_parameters
+from rowlock.model.payload.signature import names_around, read_parameters
 
 
 class SchemaMismatch(CorruptPayload):

@@ -20,10 +20,10 @@ import msgspec
 from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
-from rowlock.model.durations import parse_duration, show, whole_ms
-from rowlock.model.introspection import evaluate_field
+from rowlock.model.helpers.durations import parse_duration, show, whole_ms
+from rowlock.model.helpers.introspection import evaluate_field
+from rowlock.model.helpers.validation import check_text, did_you_mean
 from rowlock.model.settings.url import Url
-from rowlock.model.validation import check_text, did_you_mean
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_info = cache(type_info)

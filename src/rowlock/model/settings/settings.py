@@ -16,10 +16,10 @@ from msgspec.inspect import IntType, LiteralType
 from msgspec.structs import replace
 
 from rowlock.errors import SettingsError
-from rowlock.model.backoff import Backoff
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.helpers.validation import QUEUE_BYTES
 from rowlock.model.settings.reader import Node, bounds_of, fields_of, read, read_file
 from rowlock.model.settings.url import Password, Url
-from rowlock.model.validation import QUEUE_BYTES
 
 DEFAULT_FILE = "config/setting.json"
 """The file that `App` reads if it gets no settings. The path is relative to the working directory."""

@@ -10,7 +10,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rowlock.errors import SettingsError
-from rowlock.model.masking import masked
+from rowlock.model.messages.masking import masked
 
 
 @dataclass(frozen=True, slots=True, repr=False)

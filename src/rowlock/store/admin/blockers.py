@@ -10,7 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import table_of
 from rowlock.store.sql_context import SqlContext, savepoint
 from rowlock.store.types import OUT_OF_TURN, READY, uncached

@@ -17,10 +17,10 @@ from sqlalchemy import BigInteger, ColumnElement, column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken, NotFound
-from rowlock.model.batched import batched
-from rowlock.model.job_filter import FILTERS
-from rowlock.model.settlement import State
-from rowlock.model.validation import with_stop
+from rowlock.model.admin.job_filter import FILTERS
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.validation import with_stop
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record

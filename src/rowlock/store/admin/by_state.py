@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from sqlalchemy import BigInteger, ColumnElement, column, literal_column, select, text, union_all
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState
-from rowlock.model.settlement import State
-from rowlock.model.steps import Compensation
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import Compensation
 from rowlock.store import workers
 from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (

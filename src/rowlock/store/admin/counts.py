@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from sqlalchemy import ColumnClause, Executable, column, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.enqueue_options import NOTES_QUEUE
-from rowlock.model.settlement import Ending, State
+from rowlock.model.attempts.settlement import Ending, State
+from rowlock.model.jobs.enqueue_options import NOTES_QUEUE
 from rowlock.store.admin.by_state import IS_RETRIED, WAS_TRIED, by_index
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext

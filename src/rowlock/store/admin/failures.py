@@ -7,7 +7,7 @@ from datetime import datetime
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import survey
 from rowlock.store.admin.records import JobRecord, listed
 from rowlock.store.sql_context import SqlContext

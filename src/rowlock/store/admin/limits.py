@@ -11,9 +11,9 @@ from sqlalchemy import ColumnElement, func, or_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import ArgumentError, NotFound, TransactionMisuse
-from rowlock.model.durations import whole_ms
-from rowlock.model.limits import Limit
-from rowlock.model.validation import did_you_mean, short_repr
+from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.helpers.validation import did_you_mean, short_repr
+from rowlock.model.jobs.limits import Limit
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action

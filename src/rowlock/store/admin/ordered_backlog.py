@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import table_of
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import ordering

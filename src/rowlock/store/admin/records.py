@@ -11,14 +11,14 @@ from sqlalchemy import BigInteger, ColumnElement, Row, and_, column, literal_col
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
-from rowlock.model.batched import batched
-from rowlock.model.durations import from_ms
-from rowlock.model.enqueue_options import headers_text
-from rowlock.model.job_filter import FILTERS
-from rowlock.model.progress import Progress
-from rowlock.model.settlement import Ending, ErrorCategory, Phase, State
-from rowlock.model.steps import Compensation, waits_for
-from rowlock.model.validation import MAX_ID
+from rowlock.model.admin.job_filter import FILTERS
+from rowlock.model.attempts.progress import Progress
+from rowlock.model.attempts.settlement import Ending, ErrorCategory, Phase, State
+from rowlock.model.attempts.steps import Compensation, waits_for
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.durations import from_ms
+from rowlock.model.helpers.validation import MAX_ID
+from rowlock.model.jobs.enqueue_options import headers_text
 from rowlock.store import schema
 from rowlock.store.admin.by_state import (
     HAS_WAIT,

@@ -11,9 +11,9 @@ from sqlalchemy import ColumnElement, String, column, func, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.enqueue_options import COLUMNS, EnqueueRequest
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.model.jobs.enqueue_options import COLUMNS, EnqueueRequest
+from rowlock.model.jobs.job_options import InsertPolicy
 from rowlock.store import schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.replay import RunAgain

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.records import not_due

@@ -9,9 +9,9 @@ from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.attempts.settlement import ErrorCategory
+from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued

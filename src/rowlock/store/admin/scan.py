@@ -12,8 +12,8 @@ from typing import NamedTuple
 from sqlalchemy import Text, and_, case, column, func, literal_column, select, true
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.validation import MAX_ID
+from rowlock.model.attempts.settlement import Ending, Phase, State
+from rowlock.model.helpers.validation import MAX_ID
 from rowlock.store import schema
 from rowlock.store.admin.by_state import DEAD_LETTER_STATES, IS_RETRIED, newest
 from rowlock.store.admin.counts import table_of

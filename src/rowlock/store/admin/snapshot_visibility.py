@@ -11,7 +11,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import TransactionConflict
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import GET_CALLER, DbCall, On, Operation
 from rowlock.store.dialects.base import fetch

@@ -12,9 +12,9 @@ from typing import NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.durations import from_ms
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.durations import from_ms
 from rowlock.store import schema
 from rowlock.store.admin.counts import name_or_others, table_of
 from rowlock.store.admin.ordered_backlog import has_ordered_jobs

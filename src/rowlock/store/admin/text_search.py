@@ -12,7 +12,7 @@ from functools import cache
 
 from sqlalchemy import BigInteger, ColumnElement, and_, column, or_
 
-from rowlock.model.validation import parsed_id
+from rowlock.model.helpers.validation import parsed_id
 from rowlock.store.sql_context import SqlContext
 
 _COLUMNS = ("job", "key", "error_class", "error_category")

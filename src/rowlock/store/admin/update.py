@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.errors import ArgumentError, InvalidState, NotFound
-from rowlock.model.settlement import DEBOUNCED
+from rowlock.model.attempts.settlement import DEBOUNCED
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change, key_holders
 from rowlock.store.admin.by_state import among

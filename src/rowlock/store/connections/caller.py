@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 
 from rowlock.errors import ArgumentError, ConnectionTypeError, TransactionMisuse, WrongDatabase
-from rowlock.model.frozen_errors import keeps_frozen_errors
-from rowlock.model.job import AsyncDriverConnection, DriverConnection
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
+from rowlock.model.jobs.job import AsyncDriverConnection, DriverConnection
 from rowlock.store.connections import lost_writes
 from rowlock.store.connections import operation as operate
 from rowlock.store.connections.bind_blocks import current_blocks, open_block

@@ -24,7 +24,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
 from rowlock.errors import MissingDriver, RowlockError, UnsupportedDatabase
-from rowlock.model.masking import masked
+from rowlock.model.messages.masking import masked
 from rowlock.store.connections import engines
 from rowlock.store.connections.loop_engine import LoopEngine
 from rowlock.store.connections.pool import PoolerFound, PoolRules

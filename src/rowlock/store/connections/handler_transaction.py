@@ -18,8 +18,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock.errors import TransactionMisuse
-from rowlock.model.outcomes import Outcome
-from rowlock.model.settlement import Settlement
+from rowlock.model.attempts.outcomes import Outcome
+from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.dialects.connector import MARGIN_S
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.driver.connection_events import listen

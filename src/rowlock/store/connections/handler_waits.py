@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import Protocol
 
-from rowlock.model.stop import Stop
+from rowlock.model.attempts.stop import Stop
 from rowlock.store.driver import sockets
 from rowlock.store.types import Claimed
 

@@ -25,7 +25,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.store.connections.bind_blocks import BindBlock, current_blocks
 from rowlock.store.connections.orm_sessions import BySession, may_write, session_behind
 from rowlock.store.driver.connection_events import listen

@@ -9,11 +9,11 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rowlock.errors import DeclarationError, SettingsError, WrongDatabase
-from rowlock.model.batches import Batch
-from rowlock.model.job import Call
-from rowlock.model.job_options import database_name
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.helpers.validation import did_you_mean, short_repr
+from rowlock.model.jobs.job import Call
+from rowlock.model.jobs.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings, tenant_schemas
-from rowlock.model.validation import did_you_mean, short_repr
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.targets import Target, is_target
 from rowlock.store.connections.telemetry import attach_telemetry

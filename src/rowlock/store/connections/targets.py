@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import AssertionPool, StaticPool
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.model.masking import is_secret_option
+from rowlock.model.messages.masking import is_secret_option
 from rowlock.store.dialects import dialect_for
 
 Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine]

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 from sqlalchemy import ColumnElement, Executable, func, literal, literal_column, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.connector import ConnectorHooks

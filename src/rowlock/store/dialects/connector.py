@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NamedTuple
 from sqlalchemy.engine import URL, Connection, Engine
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.model.job_options import LEASE_MAX, TIMEOUT_MAX
+from rowlock.model.jobs.job_options import LEASE_MAX, TIMEOUT_MAX
 from rowlock.store.dialects.planner import Planner
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.types import DialectContext

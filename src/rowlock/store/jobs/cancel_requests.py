@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.log import log
-from rowlock.model.log_labels import job_fields, job_label
-from rowlock.model.settlement import ErrorCategory, State
-from rowlock.model.steps import Compensation
-from rowlock.model.stop import CancelKind
+from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.attempts.stop import CancelKind
+from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_fields, job_label
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, save
 from rowlock.store.jobs import sagas, transitions

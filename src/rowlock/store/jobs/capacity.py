@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.durations import MAX_DELAY, humanize, whole_ms
-from rowlock.model.validation import check_int
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.durations import MAX_DELAY, humanize, whole_ms
+from rowlock.model.helpers.validation import check_int
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.driver import fast_path

@@ -15,8 +15,8 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import sagas, transitions
 from rowlock.store.sql_context import SqlContext

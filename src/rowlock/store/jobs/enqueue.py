@@ -14,9 +14,9 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, TransactionConflict
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job, insert_policy
-from rowlock.model.job_options import InsertPolicy
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.jobs.job import Job, insert_policy
+from rowlock.model.jobs.job_options import InsertPolicy
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.installation import write_if_checked
 from rowlock.store.connections.operation import DbCall, On, Operation, check_database

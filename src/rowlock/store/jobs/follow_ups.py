@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached

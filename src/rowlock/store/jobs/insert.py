@@ -17,10 +17,10 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseBusy
-from rowlock.model.batched import batched
-from rowlock.model.enqueue_options import COLUMNS, NO_ID, Enqueued, EnqueueRequest
-from rowlock.model.job_options import InsertPolicy
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.enqueue_options import COLUMNS, NO_ID, Enqueued, EnqueueRequest
+from rowlock.model.jobs.job_options import InsertPolicy
 from rowlock.store.jobs.freed_keys import cancelled_by, freed, uncommitted_keys
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import KeyedJob, NewJob

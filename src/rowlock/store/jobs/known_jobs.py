@@ -15,9 +15,9 @@ from datetime import datetime, timedelta
 from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
+from rowlock.model.attempts.settlement import KNOWN_HOLDS, ErrorCategory, State
+from rowlock.model.helpers.validation import pluralize
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, State
-from rowlock.model.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions

@@ -8,7 +8,7 @@ from dataclasses import replace
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.model.settlement import Settlement
+from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.bookmarks import Bookmarks

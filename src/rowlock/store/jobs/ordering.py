@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import SqlContext

@@ -20,9 +20,9 @@ from weakref import WeakKeyDictionary, ref
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.settlement import State
-from rowlock.model.steps import Compensation
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.store.connections.operation import GET_CALLER, DbCall, On, Operation
 from rowlock.store.dialects.base import fetch
 from rowlock.store.driver.borrowed import Transaction, transaction_of

@@ -8,9 +8,9 @@ from typing import Any
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.settlement import KNOWN_HOLDS, ErrorCategory, State
-from rowlock.model.suspects import Suspicion, suspicion
+from rowlock.model.attempts.settlement import KNOWN_HOLDS, ErrorCategory, State
+from rowlock.model.attempts.suspects import Suspicion, suspicion
+from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, lost_before, save

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import msgspec
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
-from rowlock.model.settlement import ErrorCategory, Hold, Settlement, State, success
-from rowlock.model.steps import Compensation
+from rowlock.model.attempts.settlement import ErrorCategory, Hold, Settlement, State, success
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.helpers.batched import batched
 from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled

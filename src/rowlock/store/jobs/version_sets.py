@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.sql_context import SqlContext, database_now

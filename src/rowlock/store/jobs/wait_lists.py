@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import func, literal, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending

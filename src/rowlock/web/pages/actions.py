@@ -14,9 +14,9 @@ from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.sums import sum_results
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.features.debounce.successors import cancel_notice
-from rowlock.model.job_filter import JobFilter
-from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.validation import with_stop
+from rowlock.model.admin.job_filter import JobFilter
+from rowlock.model.attempts.settlement import Ending, Phase, State
+from rowlock.model.helpers.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import JobRecord, matching
 from rowlock.web.buttons import allowed, condition, offered

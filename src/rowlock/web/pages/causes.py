@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.status import by_urgency
-from rowlock.model.problems import Problem
+from rowlock.model.admin.problems import Problem
 from rowlock.store.connections.database import Database
 from rowlock.web.page import PageContext
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.model.job_filter import checked_values
+from rowlock.model.admin.job_filter import checked_values
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.history import MINUTE, QUARTER, ROLLUP, Period, history, totals
 from rowlock.web.chart import all_charts

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from starlette.responses import Response
 
 from rowlock.admin.schemas.survey import survey_all
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext

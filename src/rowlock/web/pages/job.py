@@ -17,9 +17,9 @@ from rowlock.features.debounce.successors import arguments_after
 from rowlock.features.steps.codecs import signal_type
 from rowlock.features.steps.inspection import MAX_SIGNALS, JobSteps, of_job
 from rowlock.features.steps.operations import Steps
-from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.steps import declared_signals
-from rowlock.model.validation import with_stop
+from rowlock.model.attempts.settlement import Ending, Phase, State
+from rowlock.model.attempts.steps import declared_signals
+from rowlock.model.helpers.validation import with_stop
 from rowlock.store.admin import audit
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.admin.explain import Explanation, Reason

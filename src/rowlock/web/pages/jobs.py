@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.paging import Cursor, time_shares
-from rowlock.model.settlement import Phase, State
+from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store.admin import records
 from rowlock.store.admin.counts import survey, total
 from rowlock.store.admin.records import Filter, JobRecord, Page

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.schemas.sums import sum_limits
-from rowlock.model.problems import MAX_WAIT, Problem
+from rowlock.model.admin.problems import MAX_WAIT, Problem
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.admin.stalled import parked_jobs
 from rowlock.store.connections.database import Database

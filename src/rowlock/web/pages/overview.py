@@ -13,8 +13,8 @@ from rowlock.admin.schemas.problems import dead_letters_in, merge_problems
 from rowlock.admin.schemas.sums import sum_failures, sum_queues
 from rowlock.admin.schemas.survey import Sums, survey_all
 from rowlock.admin.status import Status, by_urgency, database_status, unreadable
-from rowlock.model.problems import Problem, ProblemKind
-from rowlock.model.settlement import Phase
+from rowlock.model.admin.problems import Problem, ProblemKind
+from rowlock.model.attempts.settlement import Phase
 from rowlock.store.admin.counts import MAX_ROWS, OTHERS
 from rowlock.store.history import QUARTER, Period, history
 from rowlock.store.workers import live_slots

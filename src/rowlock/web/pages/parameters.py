@@ -6,8 +6,8 @@ from typing import cast
 
 from starlette.exceptions import HTTPException
 
-from rowlock.model.job_filter import FILTERS, JobFilter
-from rowlock.model.validation import parsed_id
+from rowlock.model.admin.job_filter import FILTERS, JobFilter
+from rowlock.model.helpers.validation import parsed_id
 from rowlock.web.page import PageContext
 
 PAGE = 50

@@ -10,8 +10,8 @@ from rowlock.admin.queues import QueueInfo
 from rowlock.admin.schemas.sums import sum_workers
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.features.queue_tables.feature import QueueTablesFeature
-from rowlock.model.problems import MAX_WAIT
-from rowlock.model.settlement import State
+from rowlock.model.admin.problems import MAX_WAIT
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.workers import WorkerInfo, live_slots
 from rowlock.web.page import FAILED, PageContext

@@ -12,7 +12,7 @@ from rowlock.features.schedules import inspection
 from rowlock.features.schedules.declarations import declared_schedules
 from rowlock.features.schedules.resolver import ADVICE
 from rowlock.features.schedules.sql import ACTIVE
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store.admin.records import JobRecord
 from rowlock.web.formatting import explained, readable
 from rowlock.web.page import PageContext

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.model.enqueue_options import EARLIEST
-from rowlock.model.settlement import Phase
+from rowlock.model.attempts.settlement import Phase
+from rowlock.model.jobs.enqueue_options import EARLIEST
 from rowlock.store.admin.records import phase_of
 from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext

@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from rowlock.admin.schemas.sums import grouped
 from rowlock.features.steps.positions import PositionCount, count_positions
-from rowlock.model.steps import Compensation
+from rowlock.model.attempts.steps import Compensation
 from rowlock.web.page import FAILED, PageContext
 from rowlock.web.pages.parameters import PAGE
 from rowlock.web.pages.truncation import cut

@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.errors import CorruptPayload, StepError
+from rowlock.model.attempts.settlement import Blocked, ErrorCategory, Raised
 from rowlock.model.payload.versions import SchemaMismatch
-from rowlock.model.settlement import Blocked, ErrorCategory, Raised
 
 if TYPE_CHECKING:
-    from rowlock.model.settlement import End, Settlement
-    from rowlock.model.steps import AttemptSteps
+    from rowlock.model.attempts.settlement import End, Settlement
+    from rowlock.model.attempts.steps import AttemptSteps
     from rowlock.store.connections.database import Database
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.running_job import RunningJob

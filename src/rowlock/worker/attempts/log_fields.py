@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from rowlock.model.log_labels import job_fields
+from rowlock.model.messages.log_labels import job_fields
 from rowlock.worker.attempts.stray_tasks import current
 
 

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from rowlock.errors import DeclarationError
-from rowlock.model.context import Context, Middleware
-from rowlock.model.frozen_errors import FrozenErrorGuard
-from rowlock.model.validation import short_repr
+from rowlock.model.attempts.context import Context, Middleware
+from rowlock.model.helpers.frozen_errors import FrozenErrorGuard
+from rowlock.model.helpers.validation import short_repr
 
 
 async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Middleware], ctx: Context) -> Any:

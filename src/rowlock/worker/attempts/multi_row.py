@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from rowlock.model.settlement import End, Returned, Settlement, is_outcome
-from rowlock.model.stop import StopReason
+from rowlock.model.attempts.settlement import End, Returned, Settlement, is_outcome
+from rowlock.model.attempts.stop import StopReason
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 

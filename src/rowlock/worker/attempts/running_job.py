@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rowlock.model.context import Context, ContextBackend
+    from rowlock.model.attempts.context import Context, ContextBackend
     from rowlock.store.connections.database import Database
     from rowlock.store.connections.handler_pool import HandlerPool
     from rowlock.store.connections.handler_transaction import HandlerTransaction

@@ -13,8 +13,8 @@ import weakref
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
-from rowlock.model.context import Context
-from rowlock.model.steps import inside_step
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.steps import inside_step
 
 if TYPE_CHECKING:
     from rowlock.store.connections.handler_transaction import HandlerTransaction

@@ -16,8 +16,8 @@ from contextlib import (
 from typing import Protocol
 
 from rowlock.errors import MissingDriver
-from rowlock.model.settlement import Cancelled, End, Interrupted, Raised, Returned, Settlement, is_outcome
-from rowlock.model.stop import StopLevel
+from rowlock.model.attempts.settlement import Cancelled, End, Interrupted, Raised, Returned, Settlement, is_outcome
+from rowlock.model.attempts.stop import StopLevel
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.driver import sockets
 from rowlock.store.driver.interrupts import cancellable

@@ -10,8 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from rowlock.model.log import log
-from rowlock.model.settlement import (
+from rowlock.model.attempts.settlement import (
     Cancelled,
     End,
     Interrupted,
@@ -22,8 +21,9 @@ from rowlock.model.settlement import (
     retry_later,
     success,
 )
-from rowlock.model.stop import StopReason
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.stop import StopReason
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts import reports

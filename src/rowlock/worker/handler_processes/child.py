@@ -24,13 +24,13 @@ from types import MappingProxyType
 from typing import Any, cast
 
 from rowlock.errors import SafeError
-from rowlock.model.attachments import Attachment
-from rowlock.model.context import Context, ContextBackend, Middleware, ProcessContext
-from rowlock.model.group_registry import registered_groups
-from rowlock.model.job import Job, open_steps
-from rowlock.model.settlement import is_outcome, not_an_outcome
-from rowlock.model.steps import AttemptSteps, call_handler
-from rowlock.model.stop import StopLevel
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.context import Context, ContextBackend, Middleware, ProcessContext
+from rowlock.model.attempts.settlement import is_outcome, not_an_outcome
+from rowlock.model.attempts.steps import AttemptSteps, call_handler
+from rowlock.model.attempts.stop import StopLevel
+from rowlock.model.jobs.group_registry import registered_groups
+from rowlock.model.jobs.job import Job, open_steps
 from rowlock.store.connections import handler_pool
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_transaction import HandlerTransaction

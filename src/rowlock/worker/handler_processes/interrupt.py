@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 from rowlock.errors import SoftTimeout
-from rowlock.model.frozen_errors import keeps_frozen_errors
+from rowlock.model.helpers.frozen_errors import keeps_frozen_errors
 
 
 @keeps_frozen_errors

@@ -8,7 +8,7 @@ from contextvars import Context
 from functools import partial
 from time import monotonic
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess

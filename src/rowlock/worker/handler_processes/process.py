@@ -14,9 +14,9 @@ from contextlib import ExitStack, suppress
 from time import monotonic
 
 from rowlock.errors import HandlerKilled
-from rowlock.model.attachments import Attachment
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.stop import StopReason
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.stop import StopReason
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.attempts.middleware import name_of

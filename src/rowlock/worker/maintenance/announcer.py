@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 
-from rowlock.model.log import log
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.validation import pluralize
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
 from rowlock.store.driver.round_trip import Throttling

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.jobs.cancel_requests import any_request, cancels_of_running

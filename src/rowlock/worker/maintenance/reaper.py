@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.background_service import Service

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from functools import partial
 
-from rowlock.model.log import log
-from rowlock.model.settlement import State
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue

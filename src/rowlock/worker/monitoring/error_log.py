@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from rowlock.errors import DatabaseError, RowlockError, SafeError
-from rowlock.model.error_text import error_class, handler_traceback, last_frame
-from rowlock.model.log import log
+from rowlock.model.messages.error_text import error_class, handler_traceback, last_frame
+from rowlock.model.messages.log import log
 from rowlock.store.types import error_number
 
 

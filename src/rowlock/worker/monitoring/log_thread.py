@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 
 FLUSH_S = 1.0
 """How long `stop` waits for the last lines."""

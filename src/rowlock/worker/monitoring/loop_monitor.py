@@ -12,7 +12,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.stalls import Stalls
 

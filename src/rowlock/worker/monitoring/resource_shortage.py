@@ -7,7 +7,7 @@ import errno
 import os
 from contextvars import Context
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.worker.monitoring.health import Health, LoopHeartbeat
 
 RECOVERED_AFTER_S = 2.0

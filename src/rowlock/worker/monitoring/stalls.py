@@ -13,7 +13,7 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple, TypeVar
 
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 
 T = TypeVar("T")
 TICK_S = 0.25

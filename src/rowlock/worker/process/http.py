@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import HttpSettings
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.process.endpoint.server import address_of, listen

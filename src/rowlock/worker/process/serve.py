@@ -12,8 +12,8 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
 
 from rowlock.errors import StartRefused
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.worker.host import Host
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric

@@ -13,9 +13,9 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
-from rowlock.model.log import log
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import source_file
-from rowlock.model.validation import pluralize
 from rowlock.store.admin.pause import paused
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.green_threads import patched_by

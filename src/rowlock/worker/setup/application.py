@@ -8,8 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from rowlock.model.job import Job
-    from rowlock.model.limits import Limit
+    from rowlock.model.jobs.job import Job
+    from rowlock.model.jobs.limits import Limit
     from rowlock.model.settings.settings import Settings
     from rowlock.store.connections.caller import Binding
     from rowlock.store.connections.database import Database

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from rowlock.model.job import Job
+from rowlock.model.jobs.job import Job
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.targets import given_engines
 from rowlock.store.dialects.connector import named_driver

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Protocol
 
-from rowlock.model.job import Job
+from rowlock.model.jobs.job import Job
 from rowlock.model.settings.settings import Settings, configured_lease
 from rowlock.store.connections.database import Database
 

@@ -9,9 +9,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeAlias
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.log import log
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.helpers.validation import short_repr
+from rowlock.model.messages.log import log
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.runtime.timeouts import end_all
 

@@ -1,4 +1,4 @@
-"""Decide which crash suspects a process may claim, given those that it runs. `model/suspects.py` has the terms."""
+"""Decide which crash suspects a process may claim, given those that it runs. See `model/attempts/suspects.py`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Container, Iterable
 from contextlib import suppress
 
-from rowlock.model.suspects import SuspectPolicy, Suspicion
+from rowlock.model.attempts.suspects import SuspectPolicy, Suspicion
 from rowlock.store.types import Claimed
 
 MAX_WAIT_S = 0.5

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
-from rowlock.model.attachments import Attachment
+from rowlock.model.attempts.attachments import Attachment
 from rowlock.store.attachments import save_if_current
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import HandlerPool

@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from rowlock import cli
 from rowlock.cli.lookup import VARIABLE
-from rowlock.model.error_text import is_library
+from rowlock.model.messages.error_text import is_library
 
 
 class Command(BaseCommand):

@@ -15,8 +15,8 @@ from rowlock.features.queue_tables.sql.lock_session import (
     aopen_lock_session,
     open_lock_session,
 )
-from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import Settlement
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.connections import engines
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.driver.interrupts import cancellable, close_briefly

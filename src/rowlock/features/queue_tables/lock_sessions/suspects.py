@@ -12,10 +12,10 @@ from rowlock.features.queue_tables.lock_sessions.session import Session
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.lock_session import LockSource
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
-from rowlock.model.log import log
-from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.model.suspects import SuspectPolicy, suspicion
-from rowlock.model.validation import pluralize
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.suspects import SuspectPolicy, suspicion
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.store.protocols import Skip
 from rowlock.store.types import Claimed, MovedJob
 from rowlock.worker.claim.slots import Slots

@@ -11,9 +11,9 @@ from string import Formatter
 from typing import TypeAlias
 
 from rowlock.errors import DeclarationError
-from rowlock.model.durations import Duration
-from rowlock.model.job_options import LEASE_MAX, LEASE_MIN
-from rowlock.model.validation import check_span, check_text, short_repr
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.validation import check_span, check_text, short_repr
+from rowlock.model.jobs.job_options import LEASE_MAX, LEASE_MIN
 
 TEMPLATE_BYTES = 1024
 DEFAULT_LEASE = timedelta(seconds=30)

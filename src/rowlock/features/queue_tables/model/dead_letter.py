@@ -12,8 +12,8 @@ from sqlalchemy.types import SchemaType
 from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.values import value_of
-from rowlock.model.columns import table_of
-from rowlock.model.validation import NAME_BYTES, check_text, short_repr
+from rowlock.model.helpers.columns import table_of
+from rowlock.model.helpers.validation import NAME_BYTES, check_text, short_repr
 
 
 @dataclass(frozen=True, slots=True, eq=False)

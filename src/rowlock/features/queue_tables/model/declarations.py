@@ -8,7 +8,7 @@ from typing import Any
 
 from rowlock.features.queue_tables.model.claim_forms import declared_lease
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice
-from rowlock.model.job_options import check_caps
+from rowlock.model.jobs.job_options import check_caps
 from rowlock.model.settings.settings import JobSettings
 
 

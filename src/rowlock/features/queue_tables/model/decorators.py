@@ -7,9 +7,9 @@ from types import FrameType
 from typing import Any, TypeAlias, TypeVar
 
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.model.context import Context
-from rowlock.model.outcomes import Outcome
-from rowlock.model.source_location import caller
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.outcomes import Outcome
+from rowlock.model.helpers.source_location import caller
 
 _One: TypeAlias = Outcome | None
 _Each: TypeAlias = _One | Sequence[_One]

@@ -14,7 +14,7 @@ from sqlalchemy import Column, Connection
 
 from rowlock.errors import ArgumentError, ConnectionTypeError, EncodeError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
-from rowlock.model.columns import column_of, holds_instants, underlying_type
+from rowlock.model.helpers.columns import column_of, holds_instants, underlying_type
 from rowlock.store.dialects import dialect_for
 
 Row = dict[Column[Any], Any]

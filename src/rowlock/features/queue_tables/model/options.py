@@ -11,10 +11,10 @@ from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.dead_letter import DeadLetter
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.values import ColumnValue, value_of
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import Duration
-from rowlock.model.introspection import annotations_of
-from rowlock.model.validation import Options, short_repr
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.introspection import annotations_of
+from rowlock.model.helpers.validation import Options, short_repr
 
 POLL_MAX = timedelta(seconds=60)
 WORKERS_MAX = 256

@@ -15,9 +15,9 @@ from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
 from rowlock.features.queue_tables.model.roles import TIME_ROLES, check_lease_columns, read_roles
 from rowlock.features.queue_tables.model.status import StatusValues, StatusWords, read_status
-from rowlock.model.columns import column_of, table_of
-from rowlock.model.source_location import Site, caller, site_of
-from rowlock.model.validation import check_int, short_repr
+from rowlock.model.helpers.columns import column_of, table_of
+from rowlock.model.helpers.source_location import Site, caller, site_of
+from rowlock.model.helpers.validation import check_int, short_repr
 
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.model.roles import ColumnName

@@ -10,7 +10,7 @@ from sqlalchemy import Column, Table
 
 from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import Form, Lease
-from rowlock.model.columns import column_of, holds_instants, holds_integers
+from rowlock.model.helpers.columns import column_of, holds_instants, holds_integers
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import QueryableAttribute

@@ -9,12 +9,12 @@ import sqlalchemy as sa
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
-from rowlock.model.columns import table_of
+from rowlock.model.helpers.columns import table_of
+from rowlock.model.helpers.validation import short_repr
 from rowlock.model.payload.codec import WireType, bytes_of, wire_type
 from rowlock.model.payload.model_id import is_mapped
 from rowlock.model.payload.shape import TypeMismatch
-from rowlock.model.signature import name_of, plain_type
-from rowlock.model.validation import short_repr
+from rowlock.model.payload.signature import name_of, plain_type
 
 
 class Codec(NamedTuple):

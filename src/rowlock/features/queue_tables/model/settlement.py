@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import whole_ms
-from rowlock.model.settlement import Blocked, End, ErrorCategory, Settlement, State, decide
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.settlement import Blocked, End, ErrorCategory, Settlement, State, decide
+from rowlock.model.helpers.durations import whole_ms
 
 
 def decide_row(

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any, get_args, get_origin
 
 from rowlock.errors import DeclarationError
-from rowlock.model.context import Context
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.signature import (
+from rowlock.model.attempts.context import Context
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.payload.signature import (
     is_outcome_type,
     members_of,
     name_of,

@@ -10,7 +10,7 @@ from sqlalchemy import Column
 from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import Form, RowLock
 from rowlock.features.queue_tables.model.values import ColumnValue, value_of
-from rowlock.model.validation import Options
+from rowlock.model.helpers.validation import Options
 
 
 class StatusWords(TypedDict, total=False):

@@ -30,13 +30,13 @@ from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.rows import Codec, codec_of, one_of
 from rowlock.features.queue_tables.model.signature import Signature, read_signature
 from rowlock.features.queue_tables.model.values import text_of
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import MILLISECOND
-from rowlock.model.job_options import LEASE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.helpers.durations import MILLISECOND
+from rowlock.model.helpers.source_location import Site, local_names, site_of, site_of_function
+from rowlock.model.helpers.validation import Options, check_int, check_span
+from rowlock.model.jobs.job_options import LEASE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
+from rowlock.model.payload.signature import names_around, plain_type, require_function
 from rowlock.model.settings.settings import Settings, workers_for
-from rowlock.model.signature import names_around, plain_type, require_function
-from rowlock.model.source_location import Site, local_names, site_of, site_of_function
-from rowlock.model.validation import Options, check_int, check_span
 from rowlock.store.dialects import dialect_for
 from rowlock.store.driver.interrupts import cancellable, guarding
 

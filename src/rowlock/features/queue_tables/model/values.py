@@ -11,7 +11,7 @@ from sqlalchemy import Column
 from sqlalchemy.types import TypeDecorator
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import NAME_BYTES, check_text, short_repr
+from rowlock.model.helpers.validation import NAME_BYTES, check_text, short_repr
 
 ColumnValue: TypeAlias = str | int | UUID | Enum
 """A value of the column that plays the role `group` or `status`."""

@@ -22,8 +22,8 @@ from rowlock.features.queue_tables.sql.row_errors import is_refusal, log_skipped
 from rowlock.features.queue_tables.sql.row_lock import LockedTable
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.settlement import REFUSED_MS, Settlement
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import REFUSED_MS, Settlement
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob, SettleResult

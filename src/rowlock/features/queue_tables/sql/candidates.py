@@ -21,7 +21,7 @@ from rowlock.features.queue_tables.sql.compiled import literal
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import Span
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.suspects import Suspicion
+from rowlock.model.attempts.suspects import Suspicion
 from rowlock.store.dialects.time_zones import aware
 from rowlock.store.protocols import NO_CAP, Skip, Values
 from rowlock.store.sql_context import SqlContext, database_now

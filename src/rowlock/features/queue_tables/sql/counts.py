@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql import fifo
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import passed
-from rowlock.model.settlement import State
+from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import Count
 from rowlock.store.dialects.base import fetch
 from rowlock.store.dialects.time_zones import aware

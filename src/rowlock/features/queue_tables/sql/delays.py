@@ -7,8 +7,8 @@ from collections.abc import Callable
 from time import monotonic
 from typing import Any
 
-from rowlock.model.log import log
-from rowlock.model.settlement import Settlement, State
+from rowlock.model.attempts.settlement import Settlement, State
+from rowlock.model.messages.log import log
 from rowlock.store.types import Clock
 
 MAX_DELAYED = 1_000

@@ -22,8 +22,8 @@ from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transac
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import rounded_up
-from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import Settlement
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects.time_columns import is_native
 from rowlock.store.dialects.time_zones import aware
 from rowlock.store.lease_clock import monotonic

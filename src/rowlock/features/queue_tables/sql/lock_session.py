@@ -19,8 +19,8 @@ from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
-from rowlock.model.log import log
-from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
+from rowlock.model.attempts.settlement import REFUSED_MS, Settlement, State, retry_later
+from rowlock.model.messages.log import log
 from rowlock.store.connections import engines
 from rowlock.store.connections.engines import is_cut
 from rowlock.store.connections.handler_pool import HandlerPool

@@ -13,8 +13,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.log import log
-from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
+from rowlock.model.attempts.settlement import REFUSED_MS, Settlement, retry_later
+from rowlock.model.messages.log import log
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext

@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import group_key
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.settlement import Settlement
+from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult

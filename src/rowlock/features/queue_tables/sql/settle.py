@@ -14,8 +14,8 @@ from rowlock.features.queue_tables.sql.candidates import attempt_of, by_ids, by_
 from rowlock.features.queue_tables.sql.row_errors import one_by_one
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import MICROSECOND, rounded_up
-from rowlock.model.durations import MILLISECOND
-from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.model.helpers.durations import MILLISECOND
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import MovedJob
 

@@ -17,8 +17,8 @@ from rowlock.features.queue_tables.sql.local_keys import TableKeys
 from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.settlement import Settlement
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.settlement import Settlement
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.protocols import Skip
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult

@@ -13,8 +13,8 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection, CursorResult
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.model.settlement import Settlement, State
-from rowlock.model.suspects import Suspicion, suspicion
+from rowlock.model.attempts.settlement import Settlement, State
+from rowlock.model.attempts.suspects import Suspicion, suspicion
 from rowlock.store.dialects.base import digest
 from rowlock.store.sql_context import SqlContext
 

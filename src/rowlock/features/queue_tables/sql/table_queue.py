@@ -25,9 +25,9 @@ from rowlock.features.queue_tables.sql.delays import MemoryDelays
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
-from rowlock.model.columns import underlying_type
-from rowlock.model.suspects import Suspicion
-from rowlock.model.validation import short_repr
+from rowlock.model.attempts.suspects import Suspicion
+from rowlock.model.helpers.columns import underlying_type
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store import schema
 from rowlock.store.dialects.time_columns import is_native
 from rowlock.store.protocols import Skip, Values

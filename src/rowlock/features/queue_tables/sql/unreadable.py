@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read, read_ids
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
-from rowlock.model.batched import batched
-from rowlock.model.validation import short_repr
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.validation import short_repr
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.store.sql_context import SqlContext, savepoint
 

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects.base import Dialect, fetch
 from rowlock.store.dialects.citus import queries as sql
 from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue, CitusTimeColumns

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.model.suspects import SuspectPolicy
+from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.dialects.claim_queries import claimed_from, parameters

@@ -19,7 +19,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.model.introspection import inspect_signature
+from rowlock.model.helpers.introspection import inspect_signature
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed, named_driver, unsuitable_driver
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 from rowlock.store.driver import sockets

@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, DatabaseBusy
-from rowlock.model.batched import batched
+from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.enqueue import EnqueueHooks, deleting_on_error
 from rowlock.store.dialects.mysql import queries as sql

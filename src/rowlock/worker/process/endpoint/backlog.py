@@ -17,8 +17,8 @@ from typing import NamedTuple, TypeVar
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.model.log import log
-from rowlock.model.settlement import Phase, State
+from rowlock.model.attempts.settlement import Phase, State
+from rowlock.model.messages.log import log
 from rowlock.store import workers
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.admin.ordered_backlog import has_ordered_jobs, startable_backlog

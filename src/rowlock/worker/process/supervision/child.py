@@ -13,8 +13,8 @@ from select import select
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, NamedTuple
 
-from rowlock.model.log import log
-from rowlock.model.validation import pluralize
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
 from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, exit_now
 from rowlock.worker.runtime.forks import close_in_forks
 from rowlock.worker.runtime.this_process import memory_mb

@@ -21,7 +21,7 @@ from select import select
 from time import monotonic
 
 from rowlock.errors import StartRefused
-from rowlock.model.log import log
+from rowlock.model.messages.log import log
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint

@@ -11,7 +11,7 @@ from sqlalchemy import Column, ColumnElement, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects.base import TableDialect
-from rowlock.model.columns import underlying_type
+from rowlock.model.helpers.columns import underlying_type
 from rowlock.store.dialects.base import digest
 
 _NAME = "s.pid || ' ' || CAST(extract(epoch FROM s.backend_start) * 1000000 AS bigint)"

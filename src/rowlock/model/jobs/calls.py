@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rowlock.errors import ArgumentError, WrongDatabase
-from rowlock.model.job import Call, Job
+from rowlock.model.jobs.job import Call, Job
 
 
 def shared_connection(

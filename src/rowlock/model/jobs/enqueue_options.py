@@ -13,11 +13,11 @@ from uuid import UUID
 import msgspec
 
 from rowlock.errors import ArgumentError
-from rowlock.model.batches import Batch
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
-from rowlock.model.introspection import annotations_of
-from rowlock.model.settlement import State
-from rowlock.model.validation import (
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
+from rowlock.model.helpers.introspection import annotations_of
+from rowlock.model.helpers.validation import (
     KEY_BYTES,
     PRIORITY_MAX,
     QUEUE_BYTES,

@@ -28,9 +28,13 @@ from rowlock.errors import (
     DirectCall,
     EncodeError,
 )
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import Duration, whole_ms
-from rowlock.model.enqueue_options import (
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.outcomes import AnyOutcome
+from rowlock.model.attempts.steps import AttemptSteps, Published, Signal, Until
+from rowlock.model.helpers.durations import Duration, whole_ms
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.helpers.validation import short_repr, with_stop
+from rowlock.model.jobs.enqueue_options import (
     CallOptions,
     Enqueued,
     EnqueueOptions,
@@ -40,14 +44,10 @@ from rowlock.model.enqueue_options import (
     using_hint,
     without_none,
 )
-from rowlock.model.job_definition import Codecs, DeclaringApp, JobDefinition, Owner
-from rowlock.model.job_options import InsertPolicy, Policy
-from rowlock.model.late_argument import LateArgument
-from rowlock.model.outcomes import AnyOutcome
-from rowlock.model.signature import decorator_hint, signature_of
-from rowlock.model.source_location import Site
-from rowlock.model.steps import AttemptSteps, Published, Signal, Until
-from rowlock.model.validation import short_repr, with_stop
+from rowlock.model.jobs.job_definition import Codecs, DeclaringApp, JobDefinition, Owner
+from rowlock.model.jobs.job_options import InsertPolicy, Policy
+from rowlock.model.payload.late_argument import LateArgument
+from rowlock.model.payload.signature import decorator_hint, signature_of
 
 if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
     from sqlalchemy.engine import Connection

@@ -6,8 +6,8 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from rowlock.model.job import Job
-from rowlock.model.source_location import Site
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.jobs.job import Job
 
 
 class RegisteredGroup(Protocol):

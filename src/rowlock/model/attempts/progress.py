@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from rowlock.errors import ArgumentError
-from rowlock.model.error_text import clean_summary
-from rowlock.model.validation import MAX_ID, check_int, short_repr
+from rowlock.model.helpers.validation import MAX_ID, check_int, short_repr
+from rowlock.model.messages.error_text import clean_summary
 
 
 @dataclass(frozen=True, slots=True)

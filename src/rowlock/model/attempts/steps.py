@@ -10,8 +10,8 @@ from enum import StrEnum
 from typing import Any, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 from weakref import WeakSet
 
-from rowlock.model.durations import Duration
-from rowlock.model.validation import check_text
+from rowlock.model.helpers.durations import Duration
+from rowlock.model.helpers.validation import check_text
 
 T = TypeVar("T")
 H = TypeVar("H", covariant=True)

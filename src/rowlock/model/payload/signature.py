@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import evaluate_annotation, inspect_signature, is_type_alias
-from rowlock.model.outcomes import Outcome
-from rowlock.model.validation import short_repr
+from rowlock.model.attempts.outcomes import Outcome
+from rowlock.model.helpers.introspection import evaluate_annotation, inspect_signature, is_type_alias
+from rowlock.model.helpers.validation import short_repr
 
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 

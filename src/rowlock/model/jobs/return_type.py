@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, Union
 
 from rowlock.errors import DeclarationError
-from rowlock.model.introspection import inspect_signature
-from rowlock.model.job import Job
-from rowlock.model.outcomes import Outcome
-from rowlock.model.signature import is_outcome_type, members_of, require_function, resolve_annotation
+from rowlock.model.attempts.outcomes import Outcome
+from rowlock.model.helpers.introspection import inspect_signature
+from rowlock.model.jobs.job import Job
+from rowlock.model.payload.signature import is_outcome_type, members_of, require_function, resolve_annotation
 
 
 def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:

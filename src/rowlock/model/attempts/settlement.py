@@ -10,19 +10,9 @@ from types import CoroutineType
 import msgspec
 
 from rowlock.errors import ArgumentError, HandlerKilled, ResultError, StepError, StepFailed
-from rowlock.model.attachments import Attachment
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import whole_ms
-from rowlock.model.error_text import (
-    class_path,
-    class_paths,
-    error_class,
-    full_summary,
-    full_text,
-    location,
-    safe_summary,
-)
-from rowlock.model.outcomes import (
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.attempts.outcomes import (
     Ack,
     AckWith,
     ContinueAsNew,
@@ -35,6 +25,16 @@ from rowlock.model.outcomes import (
     Retry,
     Snooze,
     Waits,
+)
+from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.messages.error_text import (
+    class_path,
+    class_paths,
+    error_class,
+    full_summary,
+    full_text,
+    location,
+    safe_summary,
 )
 
 

@@ -10,8 +10,8 @@ from datetime import datetime
 
 import msgspec
 
-from rowlock.model.context import headers_of
-from rowlock.model.enqueue_options import SCHEDULED_HEADER, EnqueueRequest
+from rowlock.model.attempts.context import headers_of
+from rowlock.model.jobs.enqueue_options import SCHEDULED_HEADER, EnqueueRequest
 
 
 def with_scheduled_time(request: EnqueueRequest, at: datetime) -> EnqueueRequest:

@@ -14,12 +14,12 @@ from typing import Annotated, Any, Self
 import msgspec
 from msgspec import Meta
 
-from rowlock.model.durations import MAX_DELAY, whole_ms
-from rowlock.model.enqueue_options import EARLIEST, EnqueueRequest, without_none
-from rowlock.model.job_options import MAX_ATTEMPTS, TIMEOUT_MAX, InsertPolicy
+from rowlock.model.helpers.durations import MAX_DELAY, whole_ms
+from rowlock.model.helpers.stored_times import StoredTime, to_builtins
+from rowlock.model.helpers.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_text
+from rowlock.model.jobs.enqueue_options import EARLIEST, EnqueueRequest, without_none
+from rowlock.model.jobs.job_options import MAX_ATTEMPTS, TIMEOUT_MAX, InsertPolicy
 from rowlock.model.payload.fingerprint import MAX_LENGTH
-from rowlock.model.stored_times import StoredTime, to_builtins
-from rowlock.model.validation import KEY_BYTES, NAME_BYTES, PRIORITY_MAX, QUEUE_BYTES, check_text
 
 _Milliseconds = Annotated[int, Meta(ge=0, le=whole_ms(MAX_DELAY))]
 _NOT_OPTIONS = ("payload", "fingerprint", "batch", "has_new_key")

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_text, short_repr
+from rowlock.model.helpers.validation import KEY_BYTES, check_int, check_span, check_text, short_repr
 
 CONCURRENCY_MAX = 10_000
 RATE_MAX = 1_000_000

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple, TypedDict
 from uuid import UUID
 
 from rowlock.errors import ArgumentError
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.enqueue_options import key_text
-from rowlock.model.settlement import Ending, Phase, State
-from rowlock.model.steps import Compensation
-from rowlock.model.validation import MAX_ID, PRIORITY_MAX, check_headers, check_int, check_span, short_repr
+from rowlock.model.attempts.settlement import Ending, Phase, State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, check_headers, check_int, check_span, short_repr
+from rowlock.model.jobs.enqueue_options import key_text
 
 SEARCH_LENGTH = 200
 _STATES = [each.value for each in (*State, Ending.RETRIED, *Phase)]

@@ -13,12 +13,11 @@ from uuid import UUID
 import msgspec
 
 from rowlock.errors import JobFailed, LeaseLost, NotShared, StepError, TransactionMisuse
-from rowlock.model.attachments import Attachment
-from rowlock.model.batches import Batch
-from rowlock.model.durations import Duration
-from rowlock.model.outcomes import AnyOutcome
-from rowlock.model.progress import checked_progress
-from rowlock.model.steps import (
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.attempts.batches import Batch
+from rowlock.model.attempts.outcomes import AnyOutcome
+from rowlock.model.attempts.progress import checked_progress
+from rowlock.model.attempts.steps import (
     POINT,
     AddCompensation,
     CancelAfter,
@@ -33,7 +32,8 @@ from rowlock.model.steps import (
     Sleep,
     StepMethods,
 )
-from rowlock.model.stop import Stop, StopLevel, StopReason
+from rowlock.model.attempts.stop import Stop, StopLevel, StopReason
+from rowlock.model.helpers.durations import Duration
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Connection

@@ -11,11 +11,9 @@ from typing import Any, Literal, NamedTuple, TypedDict, cast
 import msgspec
 
 from rowlock.errors import DeclarationError
-from rowlock.model.backoff import Backoff
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, show
-from rowlock.model.limits import NAME_MAX, Template
-from rowlock.model.settings.settings import JobSettings
-from rowlock.model.validation import (
+from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, Duration, show
+from rowlock.model.helpers.validation import (
     NAME_BYTES,
     PRIORITY_MAX,
     QUEUE_BYTES,
@@ -25,6 +23,8 @@ from rowlock.model.validation import (
     check_text,
     short_repr,
 )
+from rowlock.model.jobs.limits import NAME_MAX, Template
+from rowlock.model.settings.settings import JobSettings
 
 LEASE_MIN = timedelta(milliseconds=100)
 LEASE_MAX = timedelta(days=2)

@@ -8,10 +8,10 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TypeAlias, cast
 
 from rowlock.errors import ArgumentError
-from rowlock.model.attachments import Attachment
-from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.error_text import clean_summary
-from rowlock.model.validation import check_span
+from rowlock.model.attempts.attachments import Attachment
+from rowlock.model.helpers.durations import MAX_DELAY, Duration
+from rowlock.model.helpers.validation import check_span
+from rowlock.model.messages.error_text import clean_summary
 
 
 class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from rowlock.errors import DeclarationError
-from rowlock.model.durations import MILLISECOND, Duration, show
-from rowlock.model.validation import check_span
+from rowlock.model.helpers.durations import MILLISECOND, Duration, show
+from rowlock.model.helpers.validation import check_span
 
 _LONGEST = timedelta(hours=24)
 _MICROSECOND = timedelta(microseconds=1)

@@ -14,15 +14,15 @@ from rowlock.errors import (
     DeclarationError,
     NotIncluded,
 )
-from rowlock.model.context import Context
-from rowlock.model.job_options import AttemptLimits, Policy
-from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import Outcome, ignore_result
+from rowlock.model.attempts.context import Context
+from rowlock.model.attempts.outcomes import Outcome, ignore_result
+from rowlock.model.helpers.source_location import Site
+from rowlock.model.helpers.validation import KEY_BYTES, check_text, did_you_mean
+from rowlock.model.jobs.job_options import AttemptLimits, Policy
+from rowlock.model.jobs.limits import Limit, Template, fill
 from rowlock.model.payload.parameters import Arguments, Parameters
 from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
-from rowlock.model.source_location import Site
-from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean
 
 
 class ResultCodec(Protocol):

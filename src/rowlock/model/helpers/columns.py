@@ -9,7 +9,7 @@ from sqlalchemy import Column, Table
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from rowlock.errors import DeclarationError
-from rowlock.model.validation import did_you_mean, short_repr
+from rowlock.model.helpers.validation import did_you_mean, short_repr
 
 
 def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[Any]:

@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from typing import TypeVar, cast
 
 from rowlock.errors import ArgumentError, DeclarationError, RowlockError
-from rowlock.model.durations import SPANS, parse_duration, show
-from rowlock.model.masking import mask_urls
+from rowlock.model.helpers.durations import SPANS, parse_duration, show
+from rowlock.model.messages.masking import mask_urls
 
 T = TypeVar("T")
 D = TypeVar("D")

@@ -1,0 +1,1 @@
+"""What operators work with: job filters, problems and permissions."""

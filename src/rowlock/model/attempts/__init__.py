@@ -1,0 +1,1 @@
+"""The rules of one attempt: its context, its outcome and its settlement."""

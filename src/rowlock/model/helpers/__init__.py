@@ -1,0 +1,1 @@
+"""General helpers, such as durations, validation and introspection."""

@@ -1,0 +1,1 @@
+"""A declared job, its options and its calls."""

@@ -1,0 +1,1 @@
+"""The logger, and text that is safe to log or to store."""
