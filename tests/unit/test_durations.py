@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rowlock.errors import ArgumentError, DeclarationError
-from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, show, whole_ms
+from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, format_duration, whole_ms
 from rowlock.model.helpers.validation import check_span
 
 LOW, HIGH = MILLISECOND, timedelta(hours=1)
@@ -127,7 +127,7 @@ def test_any_input_is_within_bounds_or_refused(value: object) -> None:
     ],
 )
 def test_durations_are_formatted(span: timedelta, text: str) -> None:
-    assert show(span) == text
+    assert format_duration(span) == text
 
 
 def test_whole_milliseconds_are_rounded_up() -> None:

@@ -12,7 +12,7 @@ from time import thread_time
 import pytest
 
 from rowlock.worker.process.endpoint import server
-from rowlock.worker.process.endpoint.report import HUNG, answers
+from rowlock.worker.process.endpoint.report import HUNG, routes
 from rowlock.worker.process.supervision.supervisor import Supervisor
 from support.waiting import BOUND, wait_until
 
@@ -78,7 +78,7 @@ def test_methods_and_hosts(address: tuple[str, int], line: str, host: str, statu
 
 def test_a_supervisor_without_workers_doesnt_stay_live() -> None:
     supervisor = Supervisor([], 1)
-    paths = answers(supervisor._read)
+    paths = routes(supervisor._read)
     assert (paths[server.LIVE]().is_healthy, paths[server.READY]().is_healthy) == (True, False)
     supervisor._reported_at -= HUNG.total_seconds() + 1
     assert not paths[server.LIVE]().is_healthy

@@ -21,7 +21,7 @@ from rowlock.features.retention.lifecycle import (
     window,
 )
 from rowlock.features.retention.reports import MinimumRetention, SweepReport, TableSweep
-from rowlock.model.helpers.durations import show
+from rowlock.model.helpers.durations import format_duration
 
 DAY = timedelta(days=1)
 FLOOR = MinimumRetention(DAY, "the mailer", "it looks back a day", "make the window longer")
@@ -79,7 +79,7 @@ def test_an_invalid_window_is_refused_with_its_value(text: Any) -> None:
     for declare in (Retention, lambda value: Ttl("at", value), lambda value: Archive("old", value)):
         with pytest.raises(DeclarationError, match=r"(Use a number|For days|Use a duration)") as refused:
             declare(text)
-        assert (show(text) if isinstance(text, timedelta) else repr(text)[:8]) in str(refused.value)
+        assert (format_duration(text) if isinstance(text, timedelta) else repr(text)[:8]) in str(refused.value)
 
 
 @pytest.mark.parametrize("value", [True, None, b"7d", object()])

@@ -11,7 +11,7 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import After, Limit
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.cli.schemas import covering, table_in
+from rowlock.cli.schemas import app_and_scope, table_in
 from rowlock.model.helpers.validation import shortened
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def audit(
     from rowlock.admin.schemas.paging import audit_page
     from rowlock.admin.schemas.scope import all_schemas
 
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         is_one_schema = any([db.name] == list(scope.databases) for db in all_schemas(loaded_app.databases))
         page = audit_page(scope, action=action, by=by, limit=limit, after=after, is_narrowed=is_one_schema)
         if json:

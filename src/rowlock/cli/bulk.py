@@ -15,7 +15,7 @@ from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.jobs import note_unknown
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
-from rowlock.cli.schemas import CHOOSE, AllSchemas, covering
+from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
 from rowlock.model.helpers.introspection import evaluate_signature
 from rowlock.model.helpers.validation import MAX_ID, pluralize
 
@@ -68,7 +68,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
     ) -> None:
         id, app = named(record, app)
         _check_selection(id, filter, limit, runnable=runnable)
-        with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+        with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
             _check_scope(scope, id, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:  # only `replay` takes these

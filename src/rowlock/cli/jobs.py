@@ -26,7 +26,7 @@ from rowlock.cli.options import (
     with_filters,
 )
 from rowlock.cli.output import instant
-from rowlock.cli.schemas import covering, table_in
+from rowlock.cli.schemas import app_and_scope, table_in
 from rowlock.model.helpers.durations import humanize
 from rowlock.model.helpers.validation import MAX_ID, did_you_mean, shortened
 from rowlock.model.messages.error_text import innermost_frame
@@ -85,7 +85,7 @@ def list_(
 
     span = timeout or ("10s" if "search" in filter else None)
     seconds = None if span is None else checked_timeout(span, "--timeout").total_seconds()
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         cursor = Cursor(scope, after)
         share = None if seconds is None else time_shares(scope, seconds)
         read = partial(loaded_app.jobs.list, limit=limit, **filter)
@@ -173,7 +173,7 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
     """
     from rowlock.admin.schemas.sums import sum_counts
 
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         found = sum_counts(scope.each(lambda name: loaded_app.jobs.counts(database=name)))
         if json:
             output.document(list(map(count_as_json, found)))

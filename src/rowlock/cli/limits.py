@@ -10,7 +10,7 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.schemas import AllSchemas, answer_in, confirm_all, covering, table_in
+from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change, table_in
 
 if TYPE_CHECKING:
     from rowlock.store.admin.limits import LimitInfo
@@ -44,7 +44,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
     from rowlock.admin.schemas.scope import listed
     from rowlock.admin.schemas.sums import sum_limits
 
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         found = sum_limits(scope.each(lambda name: loaded_app.limits.list(database=name)))
         if json:
             output.document(
@@ -80,7 +80,7 @@ def set_(
       rowlock limits set partner newsroom.main:app --concurrency 3
       rowlock limits set mail --rate 30 --by ann
     """
-    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+    with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Change limit {name!r}", all_schemas=all_schemas)
         done = scope.each_that_has(
             lambda schema: loaded_app.limits.set(
@@ -88,7 +88,7 @@ def set_(
             )
         )
         message = f"limit {name!r} was changed, and keeps the new values until you reset it"
-        answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
+        print_change(scope, done, message, {"limit": name, "changed": True}, json=json)
 
 
 @exit_on_error
@@ -106,11 +106,11 @@ def reset(
     Example:
       rowlock limits reset partner newsroom.main:app
     """
-    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+    with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Reset limit {name!r}", all_schemas=all_schemas)
         done = scope.each_that_has(lambda schema: loaded_app.limits.reset(name, by=by, detached=True, database=schema))
         message = f"limit {name!r} is back to its declared values"
-        answer_in(scope, done, message, {"limit": name, "changed": True}, json=json)
+        print_change(scope, done, message, {"limit": name, "changed": True}, json=json)
 
 
 def _row(limit: LimitInfo) -> tuple[str, ...]:

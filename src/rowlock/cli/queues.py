@@ -11,7 +11,7 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import count_as_json
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.schemas import AllSchemas, answer_in, confirm_all, covering
+from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change
 
 if TYPE_CHECKING:
     from rowlock.admin.queues import QueueInfo
@@ -34,7 +34,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
     from rowlock.admin.schemas.scope import listed
     from rowlock.admin.schemas.sums import sum_queues
 
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         found = sum_queues(scope.each(lambda name: loaded_app.queues.list(database=name)))
         if json:
             output.document(
@@ -67,12 +67,12 @@ def pause(
       rowlock queues pause billing --by ann --json
       rowlock queues pause billing --all-schemas
     """
-    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+    with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
         done = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, detached=True, database=schema))
         changed = any(done.values())
         message = f"queue {name!r} {'is paused' if changed else 'was already paused'}"
-        answer_in(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
+        print_change(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
         queues = scope.each(lambda schema: loaded_app.queues.list(database=schema)).values()
         there = sorted({each.name for found in queues for each in found if each.counts or each.slots_per_worker})
         if name not in there:  # another program may own the queue, but the name may also be a typo
@@ -95,12 +95,12 @@ def resume(
     Example:
       rowlock queues resume billing newsroom.main:app
     """
-    with covering(app, database, all_schemas=all_schemas) as (loaded_app, scope):
+    with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
         done = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, detached=True, database=schema))
         changed = any(done.values())
         state = "was resumed, so workers can claim from it again" if changed else "wasn't paused"
-        answer_in(
+        print_change(
             scope, done, f"queue {name!r} {state}", {"queue": name, "paused": False, "changed": changed}, json=json
         )
 

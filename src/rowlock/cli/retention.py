@@ -68,11 +68,11 @@ def _margin_note(planned: RetentionPlan) -> str:
 
 
 def _row(planned: RetentionPlan) -> list[str]:
-    from rowlock.model.helpers.durations import show
+    from rowlock.model.helpers.durations import format_duration
     from rowlock.store.schema import metadata
 
     if planned.window is not None:
-        kept = show(planned.window)
+        kept = format_duration(planned.window)
     elif (own := metadata.tables.get(planned.table)) is not None and "job_id" in own.c:
         kept = "with its job"
     else:
@@ -80,10 +80,10 @@ def _row(planned: RetentionPlan) -> list[str]:
     if planned.margin:
         kept += f" + {_in_hours(planned.margin)}"
     if planned.window != planned.declared and planned.declared is not None:
-        kept += f" (declared {show(planned.declared)})"
+        kept += f" (declared {format_duration(planned.declared)})"
     if planned.archive is not None:
         kept += f", then {planned.archive}"
-    least = "" if planned.at_least is None else f"{show(planned.at_least)} ({planned.who})"
+    least = "" if planned.at_least is None else f"{format_duration(planned.at_least)} ({planned.who})"
     when = "" if planned.window is None else output.instant(planned.next_at) or "with a worker"
     return [planned.database, planned.table, planned.kind, planned.column or "", kept, least, when]
 

@@ -23,7 +23,9 @@ CHOOSE = "pass --schema NAME for one schema, or --all-schemas"
 
 
 @contextmanager
-def covering(argument: str | None, database: str | None, *, all_schemas: bool = False) -> Generator[tuple[App, Scope]]:
+def app_and_scope(
+    argument: str | None, database: str | None, *, all_schemas: bool = False
+) -> Generator[tuple[App, Scope]]:
     """Import the application, and yield it with the named database, or else with all its schemas.
 
     After the block, name the schemas that have failed, and exit with 1 if there are any. So print inside the block.
@@ -53,7 +55,7 @@ def confirm_all(scope: Scope, question: str, *, all_schemas: bool) -> None:
     output.confirm(f"{question} in these {len(scope.databases):,} schemas?")
 
 
-def answer_in(scope: Scope, names: Collection[str], text: str, value: dict[str, object], *, json: bool) -> None:
+def print_change(scope: Scope, names: Collection[str], text: str, value: dict[str, object], *, json: bool) -> None:
     """Print the result of a change. If there are several schemas, add those to which it applies."""
     if scope.has_several:
         share = pluralize(len(names), "schema")

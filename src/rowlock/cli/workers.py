@@ -9,7 +9,7 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.lookup import program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.cli.schemas import covering
+from rowlock.cli.schemas import app_and_scope
 
 
 @exit_on_error
@@ -26,7 +26,7 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
     """
     from rowlock.admin.schemas.sums import sum_workers
 
-    with covering(app, database) as (loaded_app, scope):
+    with app_and_scope(app, database) as (loaded_app, scope):
         found = sum_workers(scope.each(lambda name: loaded_app.workers.list(database=name)))
         if json:
             output.document([asdict(each) for each in found])

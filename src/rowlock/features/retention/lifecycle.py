@@ -9,7 +9,7 @@ from typing import Any, Final, Literal, Never, TypeAlias, cast
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
-from rowlock.model.helpers.durations import Duration, show
+from rowlock.model.helpers.durations import Duration, format_duration
 from rowlock.model.helpers.introspection import inspect_signature
 from rowlock.model.helpers.validation import check_span, short_repr, with_stop
 
@@ -30,8 +30,8 @@ def window(value: object, *, what: str) -> timedelta:
     span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
     if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
         raise DeclarationError(
-            f"{what} is {short_repr(value)}, which is only {show(span)}. For days, use a value such as '7d'. If you "
-            f"really want such a short time, use '{span.total_seconds():g}s'."
+            f"{what} is {short_repr(value)}, which is only {format_duration(span)}. For days, use a value "
+            f"such as '7d'. If you really want such a short time, use '{span.total_seconds():g}s'."
         )
     return span
 
@@ -52,7 +52,7 @@ class Retention:
         self.only_when = _only_when(only_when, "Retention")
 
     def __repr__(self) -> str:
-        return f"Retention({show(self.max_age)!r})"
+        return f"Retention({format_duration(self.max_age)!r})"
 
 
 class Ttl:
@@ -78,7 +78,7 @@ class Ttl:
         self.only_when = _only_when(only_when, "Ttl")
 
     def __repr__(self) -> str:
-        return f"Ttl({short_repr(self.column)}, {show(self.expire_after)!r})"
+        return f"Ttl({short_repr(self.column)}, {format_duration(self.expire_after)!r})"
 
 
 class Archive:
@@ -209,13 +209,14 @@ class Lifecycle:
             return "the archive doesn't say when to move rows. Set the archive's `after`, or add a retention."
         if self.retention is not None and self._window > self.retention.max_age:
             return (
-                f"rows would move to the archive after {show(self._window)}, but the retention deletes them after "
-                f"{show(self.retention.max_age)}. Make the archive's `after` shorter than the retention."
+                f"rows would move to the archive after {format_duration(self._window)}, but the retention deletes "
+                f"them after {format_duration(self.retention.max_age)}. Make the archive's `after` shorter than "
+                "the retention."
             )
         if archive.keep is not None and archive.keep <= self._window:
             return (
-                f"rows move to the archive after {show(self._window)}, but the archive deletes them after "
-                f"{show(archive.keep)}. Both count from created_at, so `keep` must be longer."
+                f"rows move to the archive after {format_duration(self._window)}, but the archive deletes them after "
+                f"{format_duration(archive.keep)}. Both count from created_at, so `keep` must be longer."
             )
         return None
 
@@ -263,8 +264,8 @@ def refuse_below(table: str, span: timedelta | None, floors: Iterable[MinimumRet
     floor = highest(floors)
     if span is not None and floor is not None and span < floor.at_least:
         raise DeclarationError(
-            f"Table {table!r} keeps its rows for {show(span)}, but {floor.who} needs them for {show(floor.at_least)}: "
-            f"{with_stop(floor.why)} To fix this, {with_stop(floor.remedy)}"
+            f"Table {table!r} keeps its rows for {format_duration(span)}, but {floor.who} needs them for "
+            f"{format_duration(floor.at_least)}: {with_stop(floor.why)} To fix this, {with_stop(floor.remedy)}"
         )
 
 
@@ -287,7 +288,10 @@ def overridden(
         refuse_below(table, span, floors)
     except DeclarationError as refusal:
         reason = str(refusal) if str(refusal).startswith(where) else f"{where} is {short_repr(text)}: {refusal}"
-        return declared, f"{with_stop(reason)} For now, Rowlock keeps the rows for the declared {show(declared)}."
+        return (
+            declared,
+            f"{with_stop(reason)} For now, Rowlock keeps the rows for the declared {format_duration(declared)}.",
+        )
     return span, None
 
 

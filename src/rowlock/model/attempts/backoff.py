@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from rowlock.errors import DeclarationError
-from rowlock.model.helpers.durations import MILLISECOND, Duration, show
+from rowlock.model.helpers.durations import MILLISECOND, Duration, format_duration
 from rowlock.model.helpers.validation import check_span
 
 _LONGEST = timedelta(hours=24)
@@ -38,7 +38,8 @@ class Backoff:
         limit = check_span(base if cap is None else cap, what="Backoff: cap", low=MILLISECOND, high=_LONGEST)
         if first > limit:
             raise DeclarationError(
-                f"Backoff: base must not exceed cap, but base is {show(first)} and cap is {show(limit)}."
+                f"Backoff: base must not exceed cap, but base is {format_duration(first)} and cap is "
+                f"{format_duration(limit)}."
             )
         object.__setattr__(self, "base", first)
         object.__setattr__(self, "cap", limit)

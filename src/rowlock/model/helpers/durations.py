@@ -34,7 +34,7 @@ def parse_duration(text: str) -> timedelta | None:
         return None
 
 
-def show(span: timedelta) -> str:
+def format_duration(span: timedelta) -> str:
     """Return a duration as messages show it: below a second in ms, else in seconds or days."""
     if span == timedelta(0):
         return "0"

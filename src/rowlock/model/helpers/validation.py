@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import TypeVar, cast
 
 from rowlock.errors import ArgumentError, DeclarationError, RowlockError
-from rowlock.model.helpers.durations import SPANS, parse_duration, show
+from rowlock.model.helpers.durations import SPANS, format_duration, parse_duration
 from rowlock.model.messages.masking import mask_urls
 
 T = TypeVar("T")
@@ -111,7 +111,7 @@ def check_span(
     value: object, *, what: str, low: timedelta, high: timedelta, error_class: ErrorClass = DeclarationError
 ) -> timedelta:
     """Check a duration in `low..high`, given as a `timedelta`, seconds or a string. Return a `timedelta`."""
-    bounds = f"Use a duration of {show(low)} to {show(high)}."
+    bounds = f"Use a duration of {format_duration(low)} to {format_duration(high)}."
     if isinstance(value, str):
         if (span := parse_duration(value)) is None:
             raise error_class(f"{what} is {short_repr(value)}, which isn't a duration. Use {SPANS}.")
@@ -123,7 +123,7 @@ def check_span(
         span = timedelta(value.days, value.seconds, value.microseconds)
         if low <= span <= high:
             return span
-        raise error_class(f"{what} is {show(span)}, which is out of bounds. {bounds}")
+        raise error_class(f"{what} is {format_duration(span)}, which is out of bounds. {bounds}")
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise error_class(f"{what} is of type {type(value).__name__}, not a timedelta, seconds or a string. {bounds}")
     if isinstance(value, float) and not math.isfinite(value):

@@ -12,7 +12,7 @@ import msgspec
 
 from rowlock.errors import DeclarationError
 from rowlock.model.attempts.backoff import Backoff
-from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, Duration, show
+from rowlock.model.helpers.durations import MAX_DELAY, MILLISECOND, Duration, format_duration
 from rowlock.model.helpers.validation import (
     NAME_BYTES,
     PRIORITY_MAX,
@@ -264,6 +264,6 @@ def check_caps(
     ):
         if value is not None and value > (cap := timedelta(milliseconds=cap_ms)):
             raise DeclarationError(
-                f"{where}: {option} is {show(value)}, which is out of bounds. Use at most {show(cap)}, or raise the "
-                "setting job.timeout_max_ms."
+                f"{where}: {option} is {format_duration(value)}, which is out of bounds. Use at most "
+                f"{format_duration(cap)}, or raise the setting job.timeout_max_ms."
             )

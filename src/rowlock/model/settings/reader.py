@@ -20,7 +20,7 @@ import msgspec
 from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
-from rowlock.model.helpers.durations import parse_duration, show, whole_ms
+from rowlock.model.helpers.durations import format_duration, parse_duration, whole_ms
 from rowlock.model.helpers.introspection import evaluate_field
 from rowlock.model.helpers.validation import check_text, did_you_mean
 from rowlock.model.settings.url import Url
@@ -52,7 +52,7 @@ class Node(NamedTuple):
             return f"read from the environment variable {self.variable}"
         match self.value:
             case timedelta():
-                return show(self.value)
+                return format_duration(self.value)
             case int() if self.value.bit_length() > 64:  # Python prints no integer of more than 4,300 digits
                 return "a huge integer"
             case str() if self.path.startswith(("database", "web.password")) or "://" in self.value:

@@ -13,7 +13,7 @@ from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
 from rowlock.worker.monitoring.resource_shortage import shortage_of
-from rowlock.worker.runtime.forks import allow, close_in_forks
+from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
 from rowlock.worker.state.resources import WorkerResources
 
 IDLE_S = 300.0
@@ -68,7 +68,7 @@ class ProcessPool:
 
     def _close_guard(self) -> None:
         if self._guard is not None:
-            allow(self._guard.socket)
+            stop_closing_in_forks(self._guard.socket)
             self._guard.close()
             self._guard = None
 

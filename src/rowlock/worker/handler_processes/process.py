@@ -33,7 +33,7 @@ from rowlock.worker.handler_processes.messages import (
     fields_of,
 )
 from rowlock.worker.runtime.exit_codes import describe_exit
-from rowlock.worker.runtime.forks import allow, close_in_forks
+from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
 from rowlock.worker.runtime.threads import ThreadCall, Threads
 
 START_S = 60.0
@@ -137,7 +137,7 @@ class HandlerProcess:
 
     def _clean_up(self) -> None:
         self._process.wait()  # a process with a lot of memory can be slow to exit
-        allow(self._socket.fileno())
+        stop_closing_in_forks(self._socket.fileno())
         self._from_process.close()
         self._socket.close()
 

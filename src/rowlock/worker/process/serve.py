@@ -18,7 +18,7 @@ from rowlock.worker.host import Host
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process import http, startup
-from rowlock.worker.process.endpoint.report import answers
+from rowlock.worker.process.endpoint.report import routes
 from rowlock.worker.process.endpoint.reporter import Reporter
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
@@ -328,7 +328,7 @@ class _Live:
             self.supervisor.report(reporter, host, port)
         else:
             self.endpoint = Endpoint(
-                host, port, answers(lambda counts: ({this_process.name(): reporter.report(with_backlog=counts)}, {}))
+                host, port, routes(lambda counts: ({this_process.name(): reporter.report(with_backlog=counts)}, {}))
             )
         try:
             yield

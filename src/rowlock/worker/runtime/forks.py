@@ -29,7 +29,7 @@ def close_in_forks(number: int) -> None:
     _sockets.add(number)
 
 
-def allow(number: int) -> None:
+def stop_closing_in_forks(number: int) -> None:
     """Stop closing this socket in forks. Call this before closing it, because descriptor numbers are reused."""
     _sockets.discard(number)
 

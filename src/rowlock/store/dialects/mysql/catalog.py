@@ -52,7 +52,7 @@ class MySQLCatalog(CatalogHooks):
             raise DatabaseUnavailable(
                 "Another process has been migrating this database for over 60 s. Check what is blocking it."
             )
-        conn.exec_driver_sql(f"SET {server.limit_wait(SILENCE_S)}")
+        conn.exec_driver_sql(f"SET {server.set_idle_timeout(SILENCE_S)}")
         # Disable Galera's automatic retry. It returns a corrupt result if another node's DDL aborted a SHOW.
         self._set_galera_retries(conn, db, "0")
 
@@ -62,7 +62,7 @@ class MySQLCatalog(CatalogHooks):
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")
-        conn.exec_driver_sql(f"SET {server.RESTORE_WAIT}")
+        conn.exec_driver_sql(f"SET {server.RESTORE_IDLE_TIMEOUT}")
         self._set_galera_retries(conn, db, "DEFAULT")
 
     def multi_primary_cluster(self, conn: Connection, db: DialectContext) -> str | None:

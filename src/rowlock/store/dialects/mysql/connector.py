@@ -148,12 +148,14 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 
-    restore_limits: ClassVar[str | None] = f"SET {server.RESTORE_WAIT}, {_each_limit('{name} = @rowlock_{name}')}"
+    restore_limits: ClassVar[str | None] = (
+        f"SET {server.RESTORE_IDLE_TIMEOUT}, {_each_limit('{name} = @rowlock_{name}')}"
+    )
 
     def limit_silence(self, seconds: int, *, local: bool, has_session_locks: bool = False) -> str:
         wait_s = seconds if has_session_locks or self.dialect.name == "mysql" else LONGEST_HOLD_S
         saved = f"{_each_limit('@rowlock_{name} = @@SESSION.{name}')}, " if local else ""
-        return f"SET {saved}{server.limit_wait(wait_s)}, {_each_limit(f'{{name}} = {seconds}')}"
+        return f"SET {saved}{server.set_idle_timeout(wait_s)}, {_each_limit(f'{{name}} = {seconds}')}"
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()

@@ -224,8 +224,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         wait = -(-db.wait_ms // 1000)
         release = "SET @rowlock_released = " + " + ".join(f"RELEASE_LOCK({name})" for name in names)
         if for_caller := not db.in_transaction(conn):  # a transaction has its limit already
-            conn.exec_driver_sql(f"SET {server.limit_wait(KEY_LOCK_S)}")
-            release += f", {server.RESTORE_WAIT}"
+            conn.exec_driver_sql(f"SET {server.set_idle_timeout(KEY_LOCK_S)}")
+            release += f", {server.RESTORE_IDLE_TIMEOUT}"
         # AND stops at the first lock that times out.
         got = conn.exec_driver_sql("SELECT " + " AND ".join(f"GET_LOCK({name}, {wait})" for name in names)).scalar()
         if not got:

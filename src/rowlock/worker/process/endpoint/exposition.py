@@ -36,7 +36,7 @@ def families(metrics: Iterable[Metric]) -> Families:
     return found
 
 
-def added(several: Iterable[Families]) -> Families:
+def sum_metrics(several: Iterable[Families]) -> Families:
     """Sum the metrics of several processes. For gauges in seconds, such as ages, take the max."""
     sums = Families()
     for each in several:
@@ -48,7 +48,7 @@ def added(several: Iterable[Families]) -> Families:
     return sums
 
 
-def counted(given: Families) -> Families:
+def without_gauges(given: Families) -> Families:
     """Return the counters and histograms. Unlike gauges, they are kept after their process exits."""
     return {name: family for name, family in given.items() if family.kind != "gauge"}
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, MetricFamily, added, text
+from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, MetricFamily, sum_metrics, text
 from rowlock.worker.process.endpoint.server import LIVE, METRICS, READY, Answer, as_json
 
 HUNG = timedelta(minutes=5)
@@ -41,7 +41,7 @@ class Report(NamedTuple):
         return Report(is_ready, is_hung, health, {name: MetricFamily(*family) for name, family in metrics.items()})
 
 
-def answers(
+def routes(
     read: Callable[[bool], tuple[Mapping[str, Report], Families]],
 ) -> dict[str, Callable[[], Answer]]:
     """Return the endpoint's handlers by path. `read` returns the reports, and the counters of exited processes.
@@ -63,7 +63,7 @@ def answers(
 
     def metrics() -> Answer:
         reports, past = read(True)
-        every = added([past, *(report.metrics for report in reports.values())])
+        every = sum_metrics([past, *(report.metrics for report in reports.values())])
         return Answer(True, text(every), CONTENT_TYPE)
 
     return {

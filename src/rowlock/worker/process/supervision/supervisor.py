@@ -22,8 +22,8 @@ from time import monotonic
 
 from rowlock.errors import StartRefused
 from rowlock.model.messages.log import log
-from rowlock.worker.process.endpoint.exposition import Families, added, counted
-from rowlock.worker.process.endpoint.report import Report, answers
+from rowlock.worker.process.endpoint.exposition import Families, sum_metrics, without_gauges
+from rowlock.worker.process.endpoint.report import Report, routes
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S, HANDLED, announce_stop
 from rowlock.worker.process.supervision.child import (
@@ -73,7 +73,7 @@ class Process:
     ) -> None:
         self.began_at = monotonic()
         self.is_ready = False
-        self.is_retired = False
+        self.is_being_replaced = False
         """Whether this process is being replaced."""
         self.is_alone = False
         """Whether the process must run alone, so that its replacement can only start after it exits."""
@@ -111,7 +111,7 @@ class Process:
     def apply_message(self, line: str) -> None:
         """Update the state from a line that the process has sent."""
         if line.startswith(REPLACE):
-            self.is_retired = True  # the process keeps working until its replacement is ready
+            self.is_being_replaced = True  # the process keeps working until its replacement is ready
             if self.is_alone:
                 self.retire()
         elif line == IMPORTED:
@@ -151,7 +151,7 @@ class Process:
 
     def end(self) -> None:
         """Shut the process down gracefully. Running jobs get `shutdown_ms` to finish."""
-        self.is_retired = self.is_leaving = True
+        self.is_being_replaced = self.is_leaving = True
         if not self._is_ending:
             self._is_ending = True
             self._process.terminate()
@@ -217,7 +217,7 @@ class Supervisor:
         self._endpoint: Endpoint | None = None
         self._exited_counters = Families()
         """The counters of processes that have ended."""
-        self._adding = threading.Lock()
+        self._reports_lock = threading.Lock()
 
     def run(self) -> int:
         """Run until a signal has stopped all processes. Return 0 after a clean shutdown, otherwise 1.
@@ -273,10 +273,10 @@ class Supervisor:
         for line in process.read_lines():
             self._on_line(process, line)
         process.close()
-        with self._adding:
+        with self._reports_lock:
             self._processes.remove(process)
             if process.report is not None:
-                self._exited_counters = added([self._exited_counters, counted(process.report.metrics)])
+                self._exited_counters = sum_metrics([self._exited_counters, without_gauges(process.report.metrics)])
 
     def _wait_for_messages(self) -> list[Process]:
         """Return the processes with unread messages, waiting up to `TICK_S`."""
@@ -286,9 +286,9 @@ class Supervisor:
         while (
             self._stopping is None
             and monotonic() >= self._next_at
-            and not any(each.is_alone and each.is_retired for each in self._processes)
+            and not any(each.is_alone and each.is_being_replaced for each in self._processes)
             # Start one process first, so that a startup error is logged only once.
-            and sum(not each.is_retired for each in self._processes) < (self._number if self._is_up else 1)
+            and sum(not each.is_being_replaced for each in self._processes) < (self._number if self._is_up else 1)
         ):
             if len(self._processes) > 2 * self._number:
                 # Retiring processes with long jobs must not pile up, so wait for an exit before starting another
@@ -311,7 +311,7 @@ class Supervisor:
 
     def _retire_replaced(self) -> None:
         for process in self._processes:
-            if process.is_retired:
+            if process.is_being_replaced:
                 process.retire()
 
     # --- event handlers -------------------------------------------------------------------------------------
@@ -342,7 +342,7 @@ class Supervisor:
 
     def _serve_health(self, host: str, port: int) -> None:
         try:
-            self._endpoint = Endpoint(host, port, answers(self._read))
+            self._endpoint = Endpoint(host, port, routes(self._read))
         except StartRefused as error:
             log.error("%s", error)
             self._code = 1
@@ -351,7 +351,7 @@ class Supervisor:
 
     def _read(self, _counts: bool) -> tuple[dict[str, Report], Families]:
         """Return the last report of each process, and the counters of those that have ended. Thread-safe."""
-        with self._adding:
+        with self._reports_lock:
             now = monotonic()
             found = {
                 each.name: each.report.after(now - each.reported_at)
@@ -385,7 +385,7 @@ class Supervisor:
         if self._stopping is not None:
             if has_crashed:
                 self._code = self._code or 1
-        elif process.is_retired:  # it already counts as missing
+        elif process.is_being_replaced:  # it already counts as missing
             if has_crashed:
                 log.warning("worker process %d %s while it was finishing its jobs", process.pid, describe_exit(code))
         elif self._burst and code == 0 and process.is_ready:  # it has run out of due jobs, so don't replace it
