@@ -1,4 +1,4 @@
-"""A server's idle session timeout must not end the hold of a running handler (C1, C6, L8)."""
+"""A server's idle session timeout must not end the claim of a running handler (C1, C6, L8)."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ class Login:
 
 async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable[..., Live]) -> None:
     # contract: L3
-    """Its hold was lost, its sync handler goes on: this process leaves the record to others until that has ended."""
+    """Its lease was lost, its sync handler goes on: this process leaves the record to others until that has ended."""
     live, go, starts = make(workers=3), threading.Event(), list[int]()
 
     @live.jobs.job(max_attempts=9, timeout=60, name="deaf")

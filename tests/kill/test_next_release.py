@@ -134,7 +134,7 @@ class Fleet:
             return list(conn.exec_driver_sql(f"SELECT {columns} FROM rowlock_job WHERE {condition} ORDER BY id"))
 
     def approve_and_finish(self) -> None:
-        """Release the jobs on hold, and check that every job has then run exactly once."""
+        """Release the jobs that are on hold, and check that every job has then run exactly once."""
         assert self.ids("held")
         with self.kit.database.connect() as conn:
             next_release.approve_all(conn)

@@ -22,6 +22,7 @@ from rowlock.store.driver_errors import address
 from rowlock.store.qualify import qualifying
 
 SEEN = "rowlock_installation"
+"""The `Connection.info` key for the last check of each schema."""
 TRUSTED = "rowlock_trusted"
 """The `Connection.info` key for a `Database` that was configured from this connection. It skips the id check."""
 
@@ -31,6 +32,7 @@ class _CachedCheck(NamedTuple):
 
     transaction: weakref.ref[object]
     tables_id: object
+    """Which tables the session saw, such as its current database. It is cheaper to read than the installation id."""
     installation: str
 
 

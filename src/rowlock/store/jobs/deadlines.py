@@ -1,9 +1,11 @@
 """The deadline of a workflow, from `ctx.cancel_after`.
 
 It is stored in `expires_at`, which a job no longer needs once it has begun its steps. So no claim takes an overdue job,
-and the expirer finds it. A running job checks its deadline before each step, and then leaves for the expirer.
+and the expirer finds it. A running job checks its deadline before each step. If that has passed, it snoozes,
+so that the expirer finds it, too.
 
-A bug must refund nobody. So a deadline never ends a job that waits for a person, and their replay starts it anew.
+A bug must not start compensations. So a deadline never ends a job that is dead or blocked, or that waits for such a
+descendant. An operator's replay starts the deadline anew.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
 POSTPONEMENT = timedelta(days=1)
-"""When to check a deadline again, if one of the job's descendants waits for a person."""
+"""When to check a deadline again, if the job waits for a dead or blocked descendant."""
 
 
 def is_overdue(conn: Connection, db: SqlContext, id: int) -> bool:
@@ -48,7 +50,7 @@ def enforce(conn: Connection, db: SqlContext, overdue: Collection[Any], now: dat
 def reset(conn: Connection, db: SqlContext, replayed: Collection[int]) -> None:
     """Start the deadlines of these jobs anew, and those of their ancestors.
 
-    This waits for a locked ancestor that has a deadline. Skipping it could refund the order right after its repair.
+    This waits for a locked ancestor that has a deadline. Skipping it could undo the workflow right after its repair.
     """
     for part in batched(sorted(sagas.with_ancestors(conn, db, replayed)), db.dialect.max_batch):
         timed = f"{db.dialect.select_jobs('id', part, State.PENDING)} AND {transitions.HAS_DEADLINE}"

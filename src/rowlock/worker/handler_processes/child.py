@@ -182,9 +182,9 @@ class _ProcessAttempt(ContextBackend[HandlerTransaction]):
             if self.steps is None:
                 job, app = _job(self._job_name)
                 db = app.databases[self.database]
-                handlers = db.per_process(_one_connection)
+                handler_pool = db.per_process(_one_connection)
                 report = partial(self._report, db)
-                running = RunningJob(db, self.record, context, handlers, threading.main_thread(), self, report)
+                running = RunningJob(db, self.record, context, handler_pool, threading.main_thread(), self, report)
                 self.steps = open_steps(job, running)
             return self.steps
 

@@ -74,7 +74,7 @@ class Process:
         self.began_at = monotonic()
         self.is_ready = False
         self.is_being_replaced = False
-        """Whether this process is being replaced."""
+        """Whether the process already counts as missing. It may work on until its replacement is ready."""
         self.is_alone = False
         """Whether the process must run alone, so that its replacement can only start after it exits."""
         self.has_imported = False
