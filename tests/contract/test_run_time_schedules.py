@@ -281,20 +281,28 @@ async def test_broken_schedules_are_reported_stop_no_other_and_recover(
     assert [(each.kind, each.count) for each in shop.db.run(inspection.problems, shop.app)] == [("late_schedule", 5)]
 
 
-async def test_a_schedule_with_an_unknown_option_is_broken(shop: Shop) -> None:
+async def test_a_schedule_with_an_unknown_or_damaged_option_is_broken(shop: Shop) -> None:
     # contract: T12
-    for name in ("known", "newer"):
-        shop.put(name, shop.digest.using(lock=name), Every(5))
-    stored = json.loads(schedulers.rows(shop.db)["newer"].request)
-    stored["options"]["of_next_release"] = 1
-    with shop.engine.begin() as conn:
-        conn.execute(schema.schedule.update().where(sql.c.name == "newer").values(request=json.dumps(stored)))
+    broken = {
+        "newer": {"of_next_release": 1},
+        "cut-headers": {"headers": '{"tenant":'},
+        "list-headers": {"headers": "[]"},
+        "number-header": {"headers": '{"tenant":7}'},
+        "empty-lock": {"lock": ""},
+        "zero-expiry": {"expires": 0},
+    }
+    for name, options in {"intact": {}, **broken}.items():
+        shop.put(name, shop.digest.using(lock=name, headers={"tenant": "é"}, expires="1h"), Every(5))
+        stored = json.loads(schedulers.rows(shop.db)[name].request)
+        stored["options"] |= options
+        with shop.engine.begin() as conn:
+            conn.execute(schema.schedule.update().where(sql.c.name == name).values(request=json.dumps(stored)))
 
     await shop.step(5, schedulers.scheduler(shop.db, shop.app))
 
-    assert [row.lock_name for row in shop.rows()] == ["known"]
+    assert [row.lock_name for row in shop.rows()] == ["intact"]
     infos = shop.db.run(inspection.list_, shop.app, None, None, None)
-    assert [info.name for info in infos if info.state == "broken"] == ["newer"]
+    assert {info.name for info in infos if info.state == "broken"} == broken.keys()
 
 
 @rest

@@ -52,9 +52,18 @@ def restore_call(job: Job[Any, Any], signature: str, text: str) -> Call:
     payload = stored.payload
     if without_marks(signature) != job._definition.parameters.fingerprint:
         payload = job._definition.parameters.encode(job._definition.decode(signature, payload))
-    if stored.options.timeout_ms is not None:  # raises if the job no longer allows such a long timeout
-        job.using(timeout=timedelta(milliseconds=stored.options.timeout_ms))
     call = CallBuilder(job, CallOptions(fields=fields)).from_payload(payload, json.loads(payload))
     if fields:
         check_stored(stored, call._request)
+        _check_options(job, stored.options)
     return call
+
+
+def _check_options(job: Job[Any, Any], options: StoredOptions) -> None:
+    """Raise an exception if `using` refuses an option, such as damaged headers or a timeout that is now too long."""
+    job.using(
+        timeout=None if options.timeout_ms is None else timedelta(milliseconds=options.timeout_ms),
+        expires=timedelta(milliseconds=options.expires) if isinstance(options.expires, int) else options.expires,
+        headers=None if options.headers is None else json.loads(options.headers),
+        lock=options.lock,
+    )
