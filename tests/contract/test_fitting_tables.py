@@ -18,10 +18,12 @@ from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import meta, sequences
 from rowlock.store.migrations.migration import AddColumn, Migration
+from rowlock.store.types import Peek
+from rowlock.worker.claim.producer import Producer
 from rowlock.worker.process import serve, startup
 from support.databases import Database
 from support.statements import all_statements
-from support.waiting import BOUND, wait_until
+from support.waiting import BOUND, wait_until, wait_until_async
 
 pytestmark = [pytest.mark.new_database, pytest.mark.rest]
 AppFactory = Callable[..., App]
@@ -235,6 +237,34 @@ def test_a_running_worker_stops_only_for_a_breaking_migration(
     assert worker.failed_by is not None  # `rowlock run` then exits with 1
     assert [each.levelname for each in caplog.records if "'next'" in each.getMessage()] == ["ERROR"]
     assert [app.jobs.get(each.id).state for each in (running, waiting)] == ["succeeded", "pending"]
+
+
+def test_a_poll_that_overlaps_a_breaking_migration_leads_to_no_claim(
+    app_factory: AppFactory, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    shop = Shop(app := app_factory(settings=settings(database)))
+    reasons: list[str] = []
+    polling: list[asyncio.Task[Any] | None] = []
+    poll = Producer._poll
+
+    async def slow_poll(producer: Producer) -> Peek:
+        polling.append(asyncio.current_task())
+        await wait_until_async(lambda: reasons)
+        return await poll(producer)
+
+    monkeypatch.setattr(Producer, "_must_poll", lambda _: True)
+    monkeypatch.setattr(Producer, "_poll", slow_poll)
+    monkeypatch.setattr("rowlock.worker.maintenance.heartbeat.PAUSE_S", 0.02)
+    # Under Celery, the shutdown begins only when the running tasks have ended.
+    monkeypatch.setattr("rowlock.worker.worker.Worker._stuck", lambda _, why: reasons.append(why))
+    waiting = shop.note.enqueue()
+    with app.worker_thread():
+        [task] = wait_until(lambda: polling)
+        upgrade(app.databases["default"], breaking=True)
+        wait_until(lambda: task.done() or shop.noted)
+    job = app.jobs.get(waiting.id)
+    assert (job.state, job.attempt) == ("pending", 0)
 
 
 @POSTGRESQL

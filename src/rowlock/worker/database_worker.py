@@ -409,6 +409,7 @@ class DatabaseWorker:
     def _on_too_new(self, why: str) -> None:
         for service in self._pollers:  # a host's shutdown would let them run until its last job has ended
             self._tasks[service].cancel()
+        self._stop_producers()
         self._resources.on_stuck(why)
 
     def _on_written(self) -> None:
