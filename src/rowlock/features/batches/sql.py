@@ -166,6 +166,10 @@ SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, ma
  WHERE m.batch_id = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
+_SHARING_A_JOB = text("""
+SELECT DISTINCT o.batch_id FROM rowlock_batch_job m JOIN rowlock_batch_job o ON o.job_id = m.job_id
+ WHERE m.batch_id = :id AND o.batch_id <> :id""")
+
 
 def any_open(db: SqlContext) -> str:
     """Return a probe's query that selects the current time if any batch is open."""
@@ -282,9 +286,7 @@ def _adopt_children(conn: Connection, id: int) -> bool:
     Through deduplication, a job can belong to several batches, but its `ctx.batch` is only the first batch.
     """
     c = schema.batch_job.c
-    other = schema.batch_job.alias().c
-    sharing = select(other.batch_id).distinct().where(c.batch_id == id, other.job_id == c.job_id, other.batch_id != id)
-    others = conn.execute(sharing).scalars().all()
+    others = conn.execute(_SHARING_A_JOB, {"id": id}).scalars().all()
     if not others:
         return False
     children: dict[int, list[Any]] = {}
