@@ -417,13 +417,20 @@ async def test_only_a_timeout_or_force_interrupts_a_cancelled_saga(
         await (ctx.astep("charge", charge, ctx) if level == depth else ctx.achild("next", order.prepare(level + 1)))
         await ctx.astep("ship", calls.append, "ship")
 
+    async def force(id: int) -> bool:
+        try:
+            await live.app.jobs.acancel(id, force=True)
+        except InvalidState:  # O4: it is refused while the worker has locked the saga's row
+            return False
+        return True
+
     async with live.worker():
         job = order.enqueue(0)
         await signals["begun"].wait_async()
         await live.app.jobs.acancel(job.id)
         await signals["cancelled"].wait_async()
         if how == "forced":
-            await live.app.jobs.acancel(job.id, force=True)
+            await wait_until_async(lambda: force(job.id))
         else:
             signals["end"].set()
         await wait_until_async(lambda: {each.state for each in live.app.jobs.list(job="order").items} == {"cancelled"})
