@@ -175,6 +175,15 @@ def test_completed_work_keeps_its_outcome_despite_a_cancel(
     assert (jobs.row(lease.id), jobs.cancels()) == (row, {})
 
 
+def test_a_workflow_without_compensations_keeps_its_success_despite_a_cancel(jobs: JobTable) -> None:
+    # contract: O4
+    [lease] = jobs.running()
+    cancel(jobs, lease.id)
+    success = Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded", yields_to_cancel=True)
+    assert jobs.db.run(settle, [success]) == [SettleResult.SETTLED]
+    assert jobs.row(lease.id).state == State.SUCCEEDED
+
+
 def test_an_attempt_that_lost_its_lease_does_not_apply_a_cancel(jobs: JobTable) -> None:
     # contract: L1, O4
     [lease] = jobs.running(lease=LEASE)
