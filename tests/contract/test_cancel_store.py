@@ -175,7 +175,7 @@ def test_completed_work_keeps_its_outcome_despite_a_cancel(
     assert (jobs.row(lease.id), jobs.cancels()) == (row, {})
 
 
-def test_a_workflow_without_compensations_keeps_its_success_despite_a_cancel(jobs: JobTable) -> None:
+def test_a_job_without_compensations_keeps_a_success_after_it_saw_the_cancel(jobs: JobTable) -> None:
     # contract: O4
     [lease] = jobs.running()
     cancel(jobs, lease.id)
