@@ -15,6 +15,7 @@ from rowlock.features.steps.positions import count_positions
 from rowlock.features.steps.waking import find_unread_of, wake
 from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store import schema
+from rowlock.store.admin.by_state import NEAR
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, list_
 from rowlock.store.jobs.sagas import held_up_by_descendant
@@ -88,5 +89,9 @@ SELECT id, 'nap', 'sleep', 1, CASE state WHEN 'pending' THEN 'waiting' ELSE 'don
         for statement in (jobs, steps, "VACUUM ANALYZE rowlock_job, rowlock_step"):
             conn.exec_driver_sql(statement)
         read = measure(conn, lambda: counts(conn, table.db, [State.PENDING]))
+        of_other_job = Filter(values={"waiting": True, "job": "other"})
+        listed = measure(conn, lambda: list_(conn, table.db, of_other_job))
     assert [each.waiting for each in read.answer] == [sleeping]
     assert read.rows <= 2 * sleeping, read.plans
+    assert listed.answer.items == []
+    assert listed.rows <= NEAR + 2 * sleeping, listed.plans

@@ -194,6 +194,8 @@ def list_(
     """
     before = MAX_ID if after is None else after
     filter = with_features(conn, db, filter)
+    if filter.state is None and "waiting" in filter.values:  # without a state, the query could read all finished jobs
+        filter = replace(filter, state=State.PENDING)
     newer = [column("id") > above] if above else []  # `id > 0` would make the planner use the primary key
     wanted = conditions(conn, db, filter) + newer
     following: int | None = None
