@@ -104,6 +104,12 @@ def test_a_sweep_that_is_behind_its_worker_does_not_pause(simulation: Simulation
     assert simulation.pauses == [0] * 3
 
 
+def test_a_sweep_that_is_behind_still_pauses_on_an_overloaded_database(simulation: Simulation) -> None:  # contract: N3
+    assert simulation.sweep(1, claims=100).swept == ROWS
+    assert simulation.chunks == [100] * 7
+    assert simulation.pauses == pytest.approx([1] * 7)
+
+
 @pytest.mark.sql
 def test_an_idle_worker_keeps_up_with_the_jobs_of_others(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch

@@ -1,7 +1,7 @@
 """Pace a sweep by the time that its statements take, so that a faster database is swept faster.
 
 A sweep normally uses small transactions and long pauses, so that jobs rarely wait for it, and never for long. While it
-is behind the jobs, it doesn't pause, and its transactions grow.
+is behind the jobs, its transactions grow, and it pauses only after a slow one.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class Pace:
         self._rows = 0
         self.worked_s = 0.0
         """The total time of the statements so far."""
+        self._last_took_s = 0.0
         self._resume_at = monotonic()
 
     def read(self, conn: Connection, db: Database, function: Callable[..., T], *args: Any) -> T:
@@ -70,7 +71,8 @@ class Pace:
     def count_deletion(self, rows: int) -> None:
         """Count deleted rows, and drop the pause if the sweep is behind."""
         self._rows += rows
-        if rows and self._is_behind():
+        is_overloaded = self._last_took_s > CHUNK_S  # then jobs come first, and old rows can wait
+        if rows and self._is_behind() and not is_overloaded:
             self._resume_at = monotonic()
 
     def count_enqueues(self, last_job_id: int | None) -> None:
@@ -100,6 +102,7 @@ class Pace:
     def _count_work(self, began_at: float) -> None:
         took_s = monotonic() - began_at
         self.worked_s += took_s
+        self._last_took_s = took_s
         interval_s = max(took_s / MAX_SHARE, min(took_s / MIN_SHARE, INTERVAL_S))
         self._resume_at = max(self._resume_at, began_at) + interval_s
 
