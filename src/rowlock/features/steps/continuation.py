@@ -50,9 +50,8 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
         "timeout_ms": max(record.timeout_ms, request.timeout_ms),  # the enqueue may have asked for a longer one
     }
     definition = job._definition
-    if (
-        definition.lock_template or job.limit
-    ):  # follow the arguments, but otherwise keep a lock that the enqueue has named
+    # Follow the arguments, but otherwise keep a lock that the enqueue has named.
+    if definition.lock_template or job.limit:
         payload = definition.parameters.encode(definition.decode(record.fingerprint, record.payload))
         lock, limit = definition.limits_of(payload, job.limit)
         columns |= {} if request.lock == lock else {"lock_name": request.lock}

@@ -132,10 +132,9 @@ def _dead(conn: Connection, queue: TableQueue) -> int:
             statement = statement.where(sa.column(group.name, group.type) == subscription.group)
     elif letters is not None and group is not None:
         statement = statement.where(group == letters.group)
-        if (
-            queue.description._definition.done_condition is not None
-        ):  # another subscription may have processed the dead letters
-            statement = statement.where(~queue.description._definition.done_condition)
+        is_done = queue.description._definition.done_condition
+        if is_done is not None:  # another subscription may have processed the dead letters
+            statement = statement.where(~is_done)
     elif status is not None and words is not None and words.dead != words.done:
         statement = statement.where(*queue.mine, status == words.dead)
     else:
