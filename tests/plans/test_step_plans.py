@@ -18,6 +18,7 @@ from rowlock.store import schema
 from rowlock.store.admin.by_state import NEAR
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, list_
+from rowlock.store.admin.scan import scan
 from rowlock.store.jobs.sagas import held_up_by_descendant
 from support.databases import Database
 from support.jobtable import NOON, JobTable
@@ -91,7 +92,10 @@ SELECT id, 'nap', 'sleep', 1, CASE state WHEN 'pending' THEN 'waiting' ELSE 'don
         read = measure(conn, lambda: counts(conn, table.db, [State.PENDING]))
         of_other_job = Filter(values={"waiting": True, "job": "other"})
         listed = measure(conn, lambda: list_(conn, table.db, of_other_job))
+        scanned = measure(conn, lambda: scan(conn, table.db, of_other_job, limit=50, after=None, timeout_s=60))
     assert [each.waiting for each in read.answer] == [sleeping]
     assert read.rows <= 2 * sleeping, read.plans
     assert listed.answer.items == []
     assert listed.rows <= NEAR + 2 * sleeping, listed.plans
+    assert scanned.answer.items == []
+    assert scanned.rows <= listed.rows, scanned.plans

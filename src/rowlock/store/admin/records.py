@@ -144,6 +144,12 @@ class Filter:
         """Return this filter without one of its `values`."""
         return replace(self, values={each: value for each, value in self.values.items() if each != name})
 
+    def with_implied_state(self) -> Filter:
+        """Return this filter with the only state that it can match, if any. Without one, a list reads finished jobs."""
+        if self.state is None and "waiting" in self.values:
+            return replace(self, state=State.PENDING)
+        return self
+
 
 def with_features(conn: Connection, db: SqlContext, filter: Filter) -> Filter:
     """Return the filter for a list. Its search also finds jobs through features, such as by a debounced successor."""
@@ -193,9 +199,7 @@ def list_(
     Only ids greater than `above` are searched.
     """
     before = MAX_ID if after is None else after
-    filter = with_features(conn, db, filter)
-    if filter.state is None and "waiting" in filter.values:  # without a state, the query could read all finished jobs
-        filter = replace(filter, state=State.PENDING)
+    filter = with_features(conn, db, filter.with_implied_state())
     newer = [column("id") > above] if above else []  # `id > 0` would make the planner use the primary key
     wanted = conditions(conn, db, filter) + newer
     following: int | None = None

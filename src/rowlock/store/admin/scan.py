@@ -54,6 +54,7 @@ class Matches(NamedTuple):
 
 def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after: int | None, timeout_s: float) -> Page:
     """Return a page as `list_` does, but stop before the time limit. Every call reads at least one window of jobs."""
+    filter = filter.with_implied_state()
     if _is_indexed(db, filter):
         return list_(conn, db, filter, limit=limit, after=after)
     c = schema.job.c
