@@ -413,9 +413,8 @@ class Worker:
         if self._renewer is not None:
             self._renewer.stop()
         await end_all(self._feature_tasks)
-        for db_worker in reversed(
-            self.database_workers
-        ):  # stop tenant schemas first: the main schema closes shared resources
+        # Tenant schemas stop first, because the main schema closes shared resources.
+        for db_worker in reversed(self.database_workers):
             await db_worker.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
@@ -447,9 +446,8 @@ class Worker:
             await db_worker.flush()
 
     async def _leave(self) -> None:
-        for db_worker in sorted(
-            self.database_workers, key=lambda each: each.outage.is_recent
-        ):  # failing databases last
+        # Failing databases come last.
+        for db_worker in sorted(self.database_workers, key=lambda each: each.outage.is_recent):
             await with_priority(QueryPriority.UPKEEP, db_worker.leave())
 
     async def _drain_round(self, limit: int, *, is_first: bool) -> int:
