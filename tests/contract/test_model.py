@@ -59,6 +59,7 @@ from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
+from rowlock.store.jobs.own_cancels import separate_caller
 from rowlock.store.jobs.renew import reclaim, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
@@ -349,7 +350,8 @@ class Machine(RuleBasedStateMachine):
 
     def operate_on(self, name: str, id_: int, door: str = "own") -> None:
         db = self.db
-        with self.engine.connect() as caller:
+        # The operator isn't the producer, so an enqueue after a cancel is a duplicate, and no refused replacement.
+        with separate_caller(), self.engine.connect() as caller:
             try:
                 answer = operation.run(db, OPERATIONS[name][1](db, id_), None if door == "own" else caller)
                 said = "done" if isinstance(answer, bulk.BulkResult) else str(answer)
