@@ -24,6 +24,7 @@ import pytest
 from rowlock import Context, Signal
 from rowlock.errors import InvalidState, KeyTaken, LeaseLost
 from rowlock.model.helpers.batched import batched
+from rowlock.store.jobs.own_cancels import separate_caller
 from rowlock.testing.running_attempts import _poll_cancel, _time_out
 from rowlock.worker.attempts.stray_tasks import current
 from support.shop import Shop, only_logic, open_shop
@@ -280,6 +281,7 @@ class World:
             order.has_strayed = True
         return is_void
 
+    @separate_caller()  # otherwise, an enqueue after a cancel would be refused as its replacement
     def request(self, order: Order, event: str) -> bool:
         """Make a customer's or an operator's request, and return whether it was accepted."""
         if event == "enqueue":
