@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import sqlalchemy as sa
 
 from rowlock.demo import OWN, markdown_reader, page, proof
 from support.cli import Result, commands
+from support.waiting import wait_until
 
 SOURCE = {
     "a.md": "# Alpha <b>\n\ntext",
@@ -29,11 +32,11 @@ Rowlock's newsroom: # articles, two workers, one SQLite file
   # s  the payload of job # damaged by plain SQL
   # s  two workers ready: A (pid #) and B (pid #)
   # s  the source of job # failed twice; attempt # published it
-  # s  X (pid #) killed with SIGKILL, in the middle of job #
-  # s  X (pid #) took job # over, # s after the kill (the lease is # s)
+  # s  A (pid #) killed with SIGKILL, in the middle of job #
+  # s  B (pid #) took job # over, # s after the kill (the lease is # s)
   # s  job #, killed too, went on at its third step
   # s  # of # articles published
-  # s  front page written; X drained on SIGTERM, exit code #
+  # s  front page written; B drained on SIGTERM, exit code #
 
 What the tables say
   ok      every article is published                # of #
@@ -41,7 +44,7 @@ What the tables say
   ok      no embargo was broken                     # with an embargo, # early
   ok      a source that failed twice was retried    job #: # attempts failed, # published
   ok      a damaged payload was set aside           job #: corrupt_payload, # attempts spent
-  ok      X took over what X held                   job #: attempt # died, # published; takeover in # s
+  ok      B took over what A held                   job #: attempt # died, # published; takeover in # s
   ok      saved steps didn't run again              starts of collect: #, lay out: #; of the unsaved send: #
   ok      a rollback has left no traces             # articles, # jobs
   ok      the front page is written                 job #: succeeded
@@ -75,8 +78,8 @@ def cli(
 
 
 def masked(text: str, home: Path) -> str:
-    """Without times, numbers and ids, and without which of the two workers it was."""
-    text = re.sub(r"\b[AB](?= \(pid \d+\) (?:killed|took)| drained| took| held)", "X", text.replace(str(home), "HOME"))
+    """Without times, numbers and ids."""
+    text = text.replace(str(home), "HOME")
     return re.sub(r"\d+(\.\d+)?", "#", re.sub(r"(?m)^ +(?=\d)", "  ", text))
 
 
@@ -98,6 +101,23 @@ def test_the_pages_and_the_attempts_are_what_was_staged(played: tuple[Path, str]
         attempts = dict(tables.execute("SELECT key, attempt FROM rowlock_job WHERE state = 'succeeded'"))
     assert attempts.pop(None) == 1  # the newsletter's last step has reset its count
     assert attempts == {"publish:1": 2, "publish:2": 3, "publish:3": 1, "publish:4": 1, "front page": 1}
+
+
+@pytest.mark.slow
+def test_the_slow_jobs_wait_for_a_kill_that_comes_late(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "rowlock", "demo", "--output", str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as demo:
+        try:
+            wait_until((tmp_path / "worker-b.log").exists, 60)
+            demo.send_signal(signal.SIGSTOP)  # as on a busy machine
+            time.sleep(15)
+            demo.send_signal(signal.SIGCONT)
+            assert demo.wait(60) == 0
+        finally:
+            demo.kill()
+    with contextlib.closing(sqlite3.connect(tmp_path / "newsroom.db")) as tables:
+        assert tables.execute("SELECT attempt FROM rowlock_job WHERE key = 'publish:1'").fetchone() == (2,)
+        assert tables.execute("SELECT count(*) FROM stage WHERE name = 'send'").fetchone() == (2,)
 
 
 TAMPERED = {

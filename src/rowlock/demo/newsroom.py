@@ -27,8 +27,9 @@ PAGES = HOME / "pages"
 URL = f"sqlite:///{HOME / 'newsroom.db'}"
 
 LEASE_S = 3.0
-TIMEOUT_S = 2.5
-"""The job timeout. On SQLite, it must be shorter than the lease."""
+"""Short, so that the takeover is quick. The workers warn of that, but no transaction here lasts as long."""
+TIMEOUT_S = 120.0
+"""The job timeout. Two jobs run until their worker is killed, which can take long on a busy machine."""
 
 FAILS_TWICE = "its source fails twice"
 SLOW = "its press is slow"
@@ -37,8 +38,6 @@ STAGES = ("collect", "lay out", "send")
 """The steps of the newsletter."""
 
 jobs = JobGroup()
-_press_runs = threading.Event()
-"""Set while this worker runs the slow job. The demo kills that worker."""
 
 
 class Base(DeclarativeBase):
@@ -122,7 +121,7 @@ def publish(ctx: Context, input: Publish) -> None:
         noted = {"record": ctx.id, "attempt": ctx.attempt}
         session.execute(sa.update(Article).where(Article.id == article.id).values(noted))
     if article.trouble == SLOW:
-        _print_slowly(ctx)
+        _run_until_the_kill(ctx)
 
 
 @jobs.job(name="news.front_page", max_attempts=5, timeout=TIMEOUT_S, lease=LEASE_S)
@@ -137,16 +136,12 @@ def front_page(ctx: Context) -> None:
     page.write(PAGES / "index.html", "The newsroom", body, record=ctx.id, attempt=ctx.attempt, note="The front page.")
 
 
-def _print_slowly(ctx: Context) -> None:
+def _run_until_the_kill(ctx: Context) -> None:
     """Keep the job running until the demo has killed a worker, so that the kill interrupts it."""
-    _press_runs.set()
-    try:
-        while not _accident_happened():
-            if ctx.stopping:
-                raise Snooze(0)
-            time.sleep(0.02)
-    finally:
-        _press_runs.clear()
+    while not _accident_happened():
+        if ctx.stopping:
+            raise Snooze(0)
+        time.sleep(0.02)
 
 
 @jobs.job(name="news.newsletter", max_attempts=8, timeout=TIMEOUT_S, lease=LEASE_S, backoff=Backoff(base=0.1, cap=1))
@@ -159,10 +154,8 @@ def newsletter(ctx: Context) -> None:
 def _run_stage(ctx: Context, name: str) -> None:
     with Session(engine()) as session, session.begin():
         session.add(Stage(name=name))
-    while name == STAGES[-1] and not _accident_happened():
-        if ctx.stopping or not _press_runs.is_set():  # move to the worker that will be killed
-            raise Snooze(0.05)
-        time.sleep(0.02)
+    if name == STAGES[-1]:
+        _run_until_the_kill(ctx)
 
 
 def _accident_happened() -> bool:

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from rowlock.demo import newsroom
 from rowlock.demo.markdown_reader import DemoError, Story
-from rowlock.demo.newsroom import Accident, Article, Publish, app
+from rowlock.demo.newsroom import Accident, Article, Publish, Stage, app
 from rowlock.demo.proof import Facts, proofs
 from rowlock.demo.screen import Screen
 from rowlock.demo.workers import Worker
@@ -20,7 +20,7 @@ from rowlock.demo.workers import Worker
 LONGEST_S = 120.0
 """When the demo gives up. On a busy machine, the workers' start alone can take half a minute."""
 EMBARGOES_S = (3.0, 4.0, 5.0)
-"""The articles' publication delays, from the demo's start. Even on a slow machine, the workers are ready earlier."""
+"""The articles' publication delays, from the demo's start. The first worker is usually ready earlier."""
 POLL_S = 0.02
 
 
@@ -41,13 +41,15 @@ class Scenario:
             slow, failing = self._write(read)
             garbled = self._damage()
             letter = newsroom.newsletter.enqueue().id
-            self.workers += [Worker("A", self.home), Worker("B", self.home)]
-            self._wait(lambda: all(worker.ready for worker in self.workers), "two workers")
-            self.screen.happened(f"two workers ready: {' and '.join(map(str, self.workers))}")
+            # The first worker starts alone, so that it gets both of the jobs that the kill is to interrupt.
+            victim = self._start_worker("A")
+            self._wait(lambda: self._have_slow_jobs_begun(slow), f"jobs {slow} and {letter} to start")
+            survivor = self._start_worker("B")
+            self.screen.happened(f"two workers ready: {victim} and {survivor}")
             self._wait_for_success(failing)
             attempt = app.jobs.get(failing).attempt
             self.screen.happened(f"the source of job {failing} failed twice; attempt {attempt} published it")
-            victim, survivor, takeover_s = self._kill_and_recover(slow, letter)
+            takeover_s = self._kill_and_recover(victim, survivor, slow)
             self._wait_for_success(letter)
             self.screen.happened(f"job {letter}, killed too, went on at its third step", "bold green")
             self._wait(lambda: self._published() == len(read), "every article to be published")
@@ -94,23 +96,23 @@ class Scenario:
         self.screen.happened(f"the payload of job {record} damaged by plain SQL")
         return record
 
-    def _kill_and_recover(self, slow: int, letter: int) -> tuple[Worker, Worker, float]:
-        """Kill the worker that is running the slow job and the newsletter. Wait until the other has claimed the first.
+    def _start_worker(self, name: str) -> Worker:
+        """Start a worker, and wait until it is ready."""
+        worker = Worker(name, self.home)
+        self.workers.append(worker)
+        self._wait(lambda: worker.ready, f"worker {name}")
+        return worker
 
-        Return the killed worker, the survivor, and the seconds from the kill to the new claim.
-        """
+    def _have_slow_jobs_begun(self, slow: int) -> bool:
+        """Return whether the slow job has written its page, and the newsletter is in its last step."""
+        has_page = sa.exists().where(Article.record == slow)
+        is_in_last_step = sa.exists().where(Stage.name == newsroom.STAGES[-1])
+        with Session(self.engine) as session:
+            return bool(session.scalar(sa.select(has_page & is_in_last_step)))
 
-        def is_begun() -> bool:
-            record = app.jobs.get(slow)
-            with Session(self.engine) as session:
-                begun = session.scalar(sa.select(Article.attempt).where(Article.record == slow)) == record.attempt
-            other = app.jobs.get(letter)
-            together = other.state == "running" and other.worker == record.worker
-            return begun and record.state == "running" and together and len(app.steps.get(letter).steps) == 2
-
-        self._wait(is_begun, f"job {slow} to start")
+    def _kill_and_recover(self, victim: Worker, survivor: Worker, slow: int) -> float:
+        """Kill the worker that runs the slow job. Return the seconds until the survivor has claimed that job."""
         owner = app.jobs.get(slow).worker
-        victim, survivor = sorted(self.workers, key=lambda worker: not worker.is_named(owner))
         killed_at = datetime.now(UTC)
         victim.kill()
         with Session(self.engine) as session, session.begin():
@@ -123,7 +125,7 @@ class Scenario:
         seconds = ((app.jobs.get(slow).claimed_at or killed_at) - killed_at).total_seconds()
         taken = f"{survivor} took job {slow} over, {seconds:.1f} s after the kill"
         self.screen.happened(f"{taken} (the lease is {newsroom.LEASE_S:g} s)", "bold green")
-        return victim, survivor, seconds
+        return seconds
 
     def _published(self) -> int:
         done = "SELECT count(*) FROM rowlock_job WHERE state = 'succeeded' AND key LIKE 'publish:%'"
