@@ -20,10 +20,10 @@ def allow(connection: Any, *, allowed: bool) -> None:
         raw.__class__ = original if allowed else _terminating(original)
     elif hasattr(raw, "_try_cancel"):
         raw.__dict__.pop("_try_cancel", None)
-        raw.__dict__.pop("_close_interrupted", None)
         if not allowed:
             raw._try_cancel = partial(_raise_interrupt, raw._try_cancel)  # noqa: SLF001
-            raw._close_interrupted = partial(_close_quietly, raw)  # noqa: SLF001
+        # Rowlock also interrupts an allowed request, if the server is silent, and reports that outage itself.
+        raw._close_interrupted = partial(_close_quietly, raw.pgconn)  # noqa: SLF001
 
 
 def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
@@ -33,9 +33,9 @@ def _raise_interrupt(try_cancel: Any, **options: Any) -> Any:
     return try_cancel(**options)  # a handler has left a stream or a COPY early, and still needs its connection
 
 
-def _close_quietly(raw: Any, _error: BaseException) -> None:
+def _close_quietly(pgconn: Any, _error: BaseException) -> None:
     """Close the connection as psycopg would, but without its warning that the cancellation was interrupted."""
-    raw.pgconn.finish()
+    pgconn.finish()
 
 
 @cache
