@@ -382,11 +382,12 @@ def test_a_dead_letter_and_a_status_column_lose_no_row(recipe: Recipe, fault: st
     with recipe.engine.begin() as connection:
         page.orders.create(connection)
         page.tickets.create(connection)
-        page.ask(connection, "help")
         for text in ("torn", "fine"):
             page.print_poster.insert(text, connection=connection)
     recipe.plan(fault, "answer(", "print_poster(")
     recipe.until(lambda: recipe.column("SELECT kind FROM print_order") == ["failed"])
+    with recipe.engine.begin() as connection:  # only now, because a second kill could take a poster's last attempt
+        page.ask(connection, "help")
     recipe.until(lambda: recipe.column("SELECT state FROM ticket") == ["closed"])
     recipe.finish()
 
