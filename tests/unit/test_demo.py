@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
-import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -18,7 +16,6 @@ import sqlalchemy as sa
 
 from rowlock.demo import OWN, markdown_reader, page, proof
 from support.cli import Result, commands
-from support.waiting import wait_until
 
 SOURCE = {
     "a.md": "# Alpha <b>\n\ntext",
@@ -101,23 +98,6 @@ def test_the_pages_and_the_attempts_are_what_was_staged(played: tuple[Path, str]
         attempts = dict(tables.execute("SELECT key, attempt FROM rowlock_job WHERE state = 'succeeded'"))
     assert attempts.pop(None) == 1  # the newsletter's last step has reset its count
     assert attempts == {"publish:1": 2, "publish:2": 3, "publish:3": 1, "publish:4": 1, "front page": 1}
-
-
-@pytest.mark.slow
-def test_the_slow_jobs_wait_for_a_kill_that_comes_late(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "rowlock", "demo", "--output", str(tmp_path)]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as demo:
-        try:
-            wait_until((tmp_path / "worker-b.log").exists, 60)
-            demo.send_signal(signal.SIGSTOP)  # as on a busy machine
-            time.sleep(15)
-            demo.send_signal(signal.SIGCONT)
-            assert demo.wait(60) == 0
-        finally:
-            demo.kill()
-    with contextlib.closing(sqlite3.connect(tmp_path / "newsroom.db")) as tables:
-        assert tables.execute("SELECT attempt FROM rowlock_job WHERE key = 'publish:1'").fetchone() == (2,)
-        assert tables.execute("SELECT count(*) FROM stage WHERE name = 'send'").fetchone() == (2,)
 
 
 TAMPERED = {

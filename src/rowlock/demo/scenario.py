@@ -49,6 +49,7 @@ class Scenario:
             self._wait_for_success(failing)
             attempt = app.jobs.get(failing).attempt
             self.screen.happened(f"the source of job {failing} failed twice; attempt {attempt} published it")
+            self._wait(lambda: self._published() == len(read) - 1, "the other articles")  # or the kill might hit one
             takeover_s = self._kill_and_recover(victim, survivor, slow)
             self._wait_for_success(letter)
             self.screen.happened(f"job {letter}, killed too, went on at its third step", "bold green")
