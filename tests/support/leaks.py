@@ -37,7 +37,7 @@ class LeakWatch:
 
     def findings(self) -> list[str]:
         found = list(self.tasks)
-        found += _that_stays(lambda: [f"thread {thread.name}" for thread in set(threading.enumerate()) - self.threads])
+        found += _that_stays(self._new_threads)
         if self.database:
             # SQLAlchemy 2.0 doesn't close aiosqlite's cursor after a failed statement, so the file stays open for as
             # long as the exception lives.
@@ -48,6 +48,16 @@ class LeakWatch:
             if isinstance(self.database, SQLite) and self.database.path.exists() and self.database.locked():
                 found.append("the write lock of the SQLite file")
         return found
+
+    def _new_threads(self) -> list[str]:
+        new = set(threading.enumerate()) - self.threads
+        return [f"thread {thread.name}" for thread in new if not _is_idle_in_anyio(thread)]
+
+
+def _is_idle_in_anyio(thread: threading.Thread) -> bool:
+    """Since AnyIO 4.17, one pool serves all event loops, and keeps an idle thread for ten seconds."""
+    pool = getattr(thread, "pool", None)
+    return thread in getattr(pool, "idle_workers", ())
 
 
 def _that_stays(look: Callable[[], list[str]]) -> list[str]:
