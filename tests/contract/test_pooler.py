@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -405,16 +406,32 @@ def sleepers(engine: sa.Engine) -> int:
 @pytest.mark.sql
 @pytest.mark.rest
 @pytest.mark.usefixtures("has_pgbouncer")
-@pytest.mark.parametrize("mode", ["transaction", "session", "direct"])
-@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement"])
-async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_pooler(
-    database: Database, engine: sa.Engine, driver: str, mode: str, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("mode", ["transaction", "session", "direct", "old libpq"])
+@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement", "own statement on psycopg"])
+async def test_an_interrupted_statement_ends_without_an_unsafe_cancel_request(
+    database: Database,
+    engine: sa.Engine,
+    driver: str,
+    mode: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # contract: C8
-    """PgBouncer 1.18 exits if such a request is abandoned. Each request is a new connection, which the proxy counts."""
-    if mode != "direct":
+    """PgBouncer 1.18 exits if such a request is abandoned, and an old libpq freezes the process until it is answered.
+
+    Each request is a new connection, which the proxy counts.
+    """
+    if mode == "old libpq":
+        # Only the public name changes. So psycopg still sends a request that doesn't block, and a failure can't hang.
+        monkeypatch.setattr(psycopg, "capabilities", Mock(has_cancel_safe=lambda: False))
+    if driver == "own statement on psycopg":
+        monkeypatch.setenv("PGGSSENCMODE", "disable")  # only libpq reads this
+    has_pooler = mode in ("transaction", "session")
+    uses_asyncpg = driver in ("asyncpg", "own statement")
+    expects_request = not has_pooler and (uses_asyncpg or psycopg.capabilities.has_cancel_safe())
+    if not expects_request:
         skip_unless_it_watches_clients(engine)
     with ExitStack() as stack:
-        target = database.url if mode == "direct" else stack.enter_context(pooled(database, pool_mode=mode))
+        target = stack.enter_context(pooled(database, pool_mode=mode)) if has_pooler else database.url
         proxy = stack.enter_context(Proxy(target))
         app = App(create_async_engine(async_url(proxy.url)) if driver == "asyncpg" else proxy.url)
         handler_pool, logins = HandlerPool(app.databases["default"], 1), list[int]()
@@ -426,7 +443,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
             interrupt()
 
         async def run_statement() -> None:
-            if driver == "own statement":
+            if driver.startswith("own statement"):
                 await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql(SLEEP))
             async with handler_pool.aopen(None, 30, 600) as transaction:
                 await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
@@ -443,7 +460,7 @@ async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_poole
             with pytest.raises(asyncio.CancelledError):
                 await task
         await wait_until_async(lambda: not sleepers(engine))
-        assert (proxy.logins > logins[0]) == (mode == "direct")
+        assert (proxy.logins > logins[0]) == expects_request
         assert not [each for each in caplog.records if each.name == "psycopg"]
         engine.dispose()  # `pooled` waits until no session is left
         await handler_pool.aclose()
