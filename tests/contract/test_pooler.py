@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
-import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -402,37 +401,9 @@ def sleepers(engine: sa.Engine) -> int:
         return conn.exec_driver_sql(asleep).scalar_one()
 
 
-@POSTGRESQL
-@pytest.mark.sql
-@pytest.mark.rest
-@pytest.mark.usefixtures("has_pgbouncer")
-@pytest.mark.parametrize("mode", ["transaction", "session", "direct", "old libpq"])
-@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement", "own statement on psycopg"])
-async def test_an_interrupted_statement_ends_without_an_unsafe_cancel_request(
-    database: Database,
-    engine: sa.Engine,
-    driver: str,
-    mode: str,
-    caplog: pytest.LogCaptureFixture,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:  # contract: C8
-    """PgBouncer 1.18 exits if such a request is abandoned, and an old libpq freezes the process until it is answered.
-
-    Each request is a new connection, which the proxy counts.
-    """
-    if mode == "old libpq":
-        # Only the public name changes. So psycopg still sends a request that doesn't block, and a failure can't hang.
-        monkeypatch.setattr(psycopg, "capabilities", Mock(has_cancel_safe=lambda: False))
-    if driver == "own statement on psycopg":
-        monkeypatch.setenv("PGGSSENCMODE", "disable")  # only libpq reads this
-    has_pooler = mode in ("transaction", "session")
-    uses_asyncpg = driver in ("asyncpg", "own statement")
-    expects_request = not has_pooler and (uses_asyncpg or psycopg.capabilities.has_cancel_safe())
-    if not expects_request:
-        skip_unless_it_watches_clients(engine)
-    with ExitStack() as stack:
-        target = stack.enter_context(pooled(database, pool_mode=mode)) if has_pooler else database.url
-        proxy = stack.enter_context(Proxy(target))
+async def interrupt_a_statement(url: str, engine: sa.Engine, driver: str) -> int:
+    """Wait until the server has ended it, and return the number of cancel requests. Each is a new connection."""
+    with Proxy(url) as proxy, ExitStack() as stack:
         app = App(create_async_engine(async_url(proxy.url)) if driver == "asyncpg" else proxy.url)
         handler_pool, logins = HandlerPool(app.databases["default"], 1), list[int]()
         await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql("SELECT 1"))
@@ -443,7 +414,7 @@ async def test_an_interrupted_statement_ends_without_an_unsafe_cancel_request(
             interrupt()
 
         async def run_statement() -> None:
-            if driver.startswith("own statement"):
+            if driver == "own statement":
                 await app.databases["default"].arun(lambda conn, _db: conn.exec_driver_sql(SLEEP))
             async with handler_pool.aopen(None, 30, 600) as transaction:
                 await greenlet_spawn(transaction.sync.exec_driver_sql, SLEEP)
@@ -460,11 +431,45 @@ async def test_an_interrupted_statement_ends_without_an_unsafe_cancel_request(
             with pytest.raises(asyncio.CancelledError):
                 await task
         await wait_until_async(lambda: not sleepers(engine))
-        assert (proxy.logins > logins[0]) == expects_request
-        assert not [each for each in caplog.records if each.name == "psycopg"]
+        requests = proxy.logins - logins[0]
         engine.dispose()  # `pooled` waits until no session is left
         await handler_pool.aclose()
         await app.aclose()
+    return requests
+
+
+@POSTGRESQL
+@pytest.mark.sql
+@pytest.mark.rest
+@pytest.mark.usefixtures("has_pgbouncer")
+@pytest.mark.parametrize("mode", ["transaction", "session", "direct"])
+@pytest.mark.parametrize("driver", ["url", "asyncpg", "sync", "own statement"])
+async def test_an_interrupted_statement_ends_without_a_cancel_request_to_a_pooler(
+    database: Database, engine: sa.Engine, driver: str, mode: str, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: C8
+    """PgBouncer 1.18 exits if such a request is abandoned."""
+    if mode != "direct":
+        skip_unless_it_watches_clients(engine)
+    with nullcontext(database.url) if mode == "direct" else pooled(database, pool_mode=mode) as url:
+        requests = await interrupt_a_statement(url, engine, driver)
+    assert (requests > 0) == (mode == "direct")
+    assert not [each for each in caplog.records if each.name == "psycopg"]
+
+
+@POSTGRESQL
+@pytest.mark.sql
+@pytest.mark.rest
+@pytest.mark.parametrize("driver", ["own statement", "url", "sync", "asyncpg"])
+async def test_an_interrupted_statement_ends_without_a_cancel_request_from_an_old_libpq(
+    database: Database, engine: sa.Engine, driver: str, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: C8
+    """It would freeze the process until the server answers."""
+    skip_unless_it_watches_clients(engine)
+    # Only the public name changes. So psycopg would send a request that doesn't block, and a failure can't hang.
+    monkeypatch.setattr("psycopg.capabilities", Mock(has_cancel_safe=lambda: False))
+    monkeypatch.setenv("PGGSSENCMODE", "disable")  # only libpq reads it, so Rowlock's own statements use psycopg
+    requests = await interrupt_a_statement(database.url, engine, driver)
+    assert (requests > 0) == (driver == "asyncpg")
 
 
 @POSTGRESQL

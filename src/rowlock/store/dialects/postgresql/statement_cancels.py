@@ -19,7 +19,7 @@ from typing import Any
 def allow(connection: Any, *, allowed: bool) -> None:
     """Turn the cancel requests of a DBAPI connection off, or on again. A repeated call changes nothing.
 
-    Requests that would block stay off.
+    They stay off if they would block. psycopg always sends one for a stream or a COPY that is left early.
     """
     raw: Any = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "_cancel_current_command"):  # asyncpg's connections have slots, so only a class can replace it
