@@ -15,7 +15,7 @@ def web(app: Application = None) -> None:
 
     Without settings, it listens on 127.0.0.1:8001 and prints an address with a random token, which you need to get in.
     web.host, web.port and web.password in the settings open it to others, and web.path serves it under a path behind
-    a proxy. Needs `pip install 'rowlock\\[web]'`.
+    a proxy. The settings are in config/setting.json by default. Needs `pip install 'rowlock\\[web]'`.
 
     \b
     Examples:

@@ -135,7 +135,7 @@ class TimedOut:
     """The handler exceeded its timeout. Its later result is ignored."""
 
     stopped: BaseException | None = None
-    """What the handler raised when it was stopped. The traceback shows where it was interrupted."""
+    """What the handler raised when it was stopped, which shows where it was. For a killed process, a `TimeoutError`."""
     abandoned: bool = False
     """Whether the worker gave up waiting for the handler. The job is then dead, as a retry would run beside it."""
 

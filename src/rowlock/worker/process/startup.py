@@ -87,7 +87,7 @@ async def prepare(
         if command != worker.command and not idle:
             log.warning(
                 "This worker leaves %s to `%s`. Run that command, too.",
-                pluralize(count, "job"),
+                pluralize(count, "declared job"),
                 command or f"{next(iter(app.databases.values())).program} run",
             )
 
