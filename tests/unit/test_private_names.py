@@ -71,6 +71,7 @@ ADDED_IN = {
 """The names that a library's lowest allowed version lacks, with the version from which Rowlock needs them."""
 PUBLIC = {"_asdict", "_exit", "_fields", "_get_current_object", "_make", "_mapping", "_replace", "_types_namespace"}
 """Documented despite their underscore: by named tuples, `os`, Werkzeug's proxies, SQLAlchemy's rows and pydantic."""
+PUBLIC |= {"_base_manager", "_meta"}  # and by Django's models
 
 LISTED = [(owner, name) for owner, names in PRIVATE.items() for name in names.split()]
 SOURCE = Path(rowlock.__file__).parent

@@ -9,19 +9,24 @@ from sqlalchemy import Column, Table
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
 from rowlock.errors import DeclarationError
+from rowlock.model.helpers import django_models
 from rowlock.model.helpers.validation import did_you_mean, short_repr
 
 
 def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[Any]:
-    """Return the table of a SQLAlchemy Table or mapped class.
+    """Return the table of a SQLAlchemy Table, a mapped class or a Django model.
 
     `shared_table_hint` extends the error message for single-table inheritance. Raises `DeclarationError`.
     """
     if isinstance(given, Table):
         return cast("Table[Any]", given)
+    if django_models.is_django_model(given):
+        return django_models.describe(given, what=what)
     mapper: Any = sa.inspect(given, raiseerr=False)
     if not isinstance(given, type) or mapper is None or not hasattr(mapper, "local_table"):
-        raise DeclarationError(f"{what}: {short_repr(given)} isn't a table. Pass a SQLAlchemy Table or a mapped class.")
+        raise DeclarationError(
+            f"{what}: {short_repr(given)} isn't a table. Pass a SQLAlchemy Table, a mapped class or a Django model."
+        )
     table: Any = mapper.local_table
     if not isinstance(table, Table) or mapper.persist_selectable is not table:
         raise DeclarationError(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_args
 from uuid import UUID
 
 from rowlock.errors import DeclarationError
+from rowlock.model.helpers.django_models import is_django_model
 from rowlock.model.helpers.introspection import evaluate_field
 
 KEY_TYPES: tuple[type, ...] = (int, str, UUID)
@@ -174,7 +175,7 @@ def why_forbidden(cls: type) -> str | None:
     if Secret in cls.__mro__ or bases & _SECRETS:
         name = f"{cls.__module__.partition('.')[0]}.{cls.__name__}"
         return f"{name} is a secret, and payloads are stored as plain text. Pass a reference to it instead."
-    if is_mapped(cls) or ("django.db.models.base", "Model") in bases:
+    if is_mapped(cls) or is_django_model(cls):
         return (
             f"{cls.__name__} is an ORM-mapped class, and its row may change before the handler runs. Pass "
             f"Id[{cls.__name__}], and load the row in the handler."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from sqlalchemy.engine import URL, Connection
 
@@ -61,6 +61,18 @@ class CatalogHooks(ABC):
     @abstractmethod
     def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
         """Return the names of the tables' indexes, and of the constraints that can be dropped, with one statement."""
+
+    @abstractmethod
+    def foreign_keys_to(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        """Return a row for each column of each foreign key that refers to a user's table, ordered by key.
+
+        The columns are `table_schema`, `table_name` and `key_id` for the key, `on_delete` as SQL spells it,
+        `is_to_itself`, `column_name` and `referred_name`. `table_schema` is NULL for the session's default schema.
+        """
+
+    @abstractmethod
+    def columns_of(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        """Return a row for each column of a user's table: `column_name`, `column_type` and `is_generated`."""
 
     @abstractmethod
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
+from sqlalchemy import text
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.errors import DatabaseUnavailable
@@ -17,6 +18,18 @@ from rowlock.store.dialects.online_ddl import MySQLOnlineDdl, OnlineDdl
 from rowlock.store.types import DialectContext
 
 GALERA = "a Galera cluster"
+_FOREIGN_KEYS = text("""
+SELECT nullif(k.table_schema, database()) AS table_schema, k.table_name AS table_name, k.constraint_name AS key_id,
+       (k.table_schema, k.table_name) = (k.referenced_table_schema, k.referenced_table_name) AS is_to_itself,
+       r.delete_rule AS on_delete, k.column_name AS column_name, k.referenced_column_name AS referred_name
+  FROM information_schema.key_column_usage k
+  LEFT JOIN information_schema.referential_constraints r USING (constraint_schema, table_name, constraint_name)
+ WHERE k.referenced_table_schema = coalesce(:schema, database()) AND k.referenced_table_name = :table
+ ORDER BY k.table_name, k.table_schema, k.constraint_name, k.ordinal_position""")
+_COLUMNS = text("""
+SELECT column_name AS column_name, column_type AS column_type, coalesce(generation_expression, '') <> '' AS is_generated
+  FROM information_schema.columns WHERE table_schema = coalesce(:schema, database()) AND table_name = :table
+ ORDER BY ordinal_position""")
 
 
 class MySQLCatalog(CatalogHooks):
@@ -45,6 +58,12 @@ class MySQLCatalog(CatalogHooks):
     def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
         both = _names("index_name", "statistics", tables), _names("constraint_name", "table_constraints", tables)
         return set(conn.exec_driver_sql(" UNION ALL ".join(both), (db.schema, db.schema)).scalars())
+
+    def foreign_keys_to(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        return conn.execute(_FOREIGN_KEYS, {"schema": schema, "table": table}).all()
+
+    def columns_of(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        return conn.execute(_COLUMNS, {"schema": schema, "table": table}).all()
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()

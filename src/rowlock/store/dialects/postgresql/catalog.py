@@ -40,6 +40,28 @@ SELECT name FROM holder, pg_stat_user_tables
    AND coalesce(since < now() - CAST(:age AS interval),
                 age(xid) >= 100 AND n_dead_tup - n_mod_since_analyze >= {VACUUM_THRESHOLD})
  ORDER BY age(xid) DESC, own_xids DESC NULLS LAST LIMIT 1""")
+_TABLE = "to_regclass(concat_ws('.', quote_ident(:schema), quote_ident(:table)))"
+# A DELETE also reaches the table's partitions, so their keys count. The server's copies of a key for them don't.
+_FOREIGN_KEYS = text(f"""
+WITH RECURSIVE reached(oid) AS (
+  SELECT CAST({_TABLE} AS oid) UNION SELECT inhrelid FROM pg_inherits, reached WHERE inhparent = reached.oid
+), found AS (SELECT k.* FROM pg_constraint k, reached WHERE k.confrelid = reached.oid)
+SELECT CASE WHEN NOT pg_table_is_visible(t.oid) THEN n.nspname END AS table_schema, t.relname AS table_name,
+       k.oid AS key_id, k.conrelid = k.confrelid AS is_to_itself,
+       CASE k.confdeltype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL' WHEN 'd' THEN 'SET DEFAULT'
+                          ELSE 'NO ACTION' END AS on_delete,
+       a.attname AS column_name, b.attname AS referred_name
+  FROM found k
+  JOIN pg_class t ON t.oid = coalesce(pg_partition_root(k.conrelid), k.conrelid)
+  JOIN pg_namespace n ON n.oid = t.relnamespace
+ CROSS JOIN unnest(k.conkey, k.confkey) WITH ORDINALITY AS pair(a, b, place)
+  JOIN pg_attribute a ON a.attrelid = k.conrelid AND a.attnum = pair.a
+  JOIN pg_attribute b ON b.attrelid = k.confrelid AND b.attnum = pair.b
+ WHERE k.conparentid NOT IN (SELECT oid FROM found)
+ ORDER BY t.relname, k.oid, pair.place""")
+_COLUMNS = text(f"""
+SELECT attname AS column_name, format_type(atttypid, atttypmod) AS column_type, attgenerated <> '' AS is_generated
+  FROM pg_attribute WHERE attrelid = {_TABLE} AND attnum > 0 AND NOT attisdropped ORDER BY attnum""")
 
 
 class PostgreSQLCatalog(DialectPart, CatalogHooks):
@@ -76,6 +98,12 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
             " || ARRAY(SELECT conname FROM pg_constraint WHERE conrelid = r)) name"
         )
         return set(self._ask(conn, db, names, tables).scalars())
+
+    def foreign_keys_to(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        return conn.execute(_FOREIGN_KEYS, {"schema": schema, "table": table}).all()
+
+    def columns_of(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        return conn.execute(_COLUMNS, {"schema": schema, "table": table}).all()
 
     def _ask(self, conn: Connection, db: DialectContext, query: str, tables: Sequence[str]) -> Any:
         return conn.execute(cached_text(query), {"prefix": self.dialect.in_schema(db, ""), "tables": ",".join(tables)})

@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import Any, ClassVar
 
+from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
 from rowlock.store.types import DialectContext
+
+# A key that names no columns refers to the primary key. `schema` is an attached file, and keys never leave theirs.
+_FOREIGN_KEYS = """
+SELECT :schema AS table_schema, t.name AS table_name, k.id AS key_id, t.name = :table COLLATE NOCASE AS is_to_itself,
+       k.on_delete, k."from" AS column_name,
+       coalesce(k."to", (SELECT name FROM pragma_table_info(:table, :file) WHERE pk = k.seq + 1)) AS referred_name
+  FROM {file}.sqlite_master t, pragma_foreign_key_list(t.name, :file) k
+ WHERE t.type = 'table' AND k."table" = :table COLLATE NOCASE
+ ORDER BY t.name, k.id, k.seq"""
+_COLUMNS = text("""
+SELECT name AS column_name, lower(type) AS column_type, hidden > 1 AS is_generated
+  FROM pragma_table_xinfo(:table, :file) ORDER BY cid""")
 
 
 class SQLiteCatalog(CatalogHooks):
@@ -33,6 +46,14 @@ class SQLiteCatalog(CatalogHooks):
 
     def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
         return set(conn.exec_driver_sql("SELECT name FROM sqlite_master WHERE type = 'index'").scalars())
+
+    def foreign_keys_to(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        file = schema or "main"
+        statement = text(_FOREIGN_KEYS.format(file=conn.dialect.identifier_preparer.quote(file)))
+        return conn.execute(statement, {"schema": schema, "file": file, "table": table}).all()
+
+    def columns_of(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
+        return conn.execute(_COLUMNS, {"file": schema or "main", "table": table}).all()
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         """Do nothing: BEGIN IMMEDIATE has locked the file."""

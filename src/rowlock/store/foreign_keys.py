@@ -1,0 +1,88 @@
+"""Read the foreign keys that refer to a user's table.
+
+They come from the server. A `Table` often omits them, and never knows the tables that refer to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum
+from itertools import groupby
+from typing import NamedTuple
+
+from sqlalchemy import Table
+from sqlalchemy.engine import Connection
+
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import as_str
+
+
+class TableName(NamedTuple):
+    """A table's name. Without a schema, it is in the session's default one."""
+
+    schema: str | None
+    name: str
+
+    def __str__(self) -> str:
+        return self.name if self.schema is None else f"{self.schema}.{self.name}"
+
+
+class OnDelete(Enum):
+    """What happens to the rows that refer to a row, when that row is deleted."""
+
+    REFUSE = "refuse"
+    """The DELETE fails: NO ACTION or RESTRICT."""
+    CASCADE = "cascade"
+    SET = "set"
+    """They are changed: SET NULL or SET DEFAULT."""
+    UNKNOWN = "unknown"
+    """MariaDB hides the action from a user who has rights only on single tables."""
+
+
+_ACTIONS: Mapping[str | None, OnDelete] = {
+    "NO ACTION": OnDelete.REFUSE,
+    "RESTRICT": OnDelete.REFUSE,
+    "CASCADE": OnDelete.CASCADE,
+    "SET NULL": OnDelete.SET,
+    "SET DEFAULT": OnDelete.SET,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class ForeignKey:
+    """A foreign key, seen from the table that it refers to."""
+
+    table: TableName
+    """The referring table."""
+    columns: tuple[str, ...]
+    referred_columns: tuple[str, ...]
+    on_delete: OnDelete
+    is_to_itself: bool
+
+
+def name_of(conn: Connection, table: Table) -> TableName:
+    """Return the name under which this connection addresses a table."""
+    return TableName(conn.schema_for_object(table), f"{table.name}")  # convert SQLAlchemy's str subclass
+
+
+def keys_to(conn: Connection, db: SqlContext, table: TableName) -> list[ForeignKey]:
+    """Return the foreign keys that refer to a table, with one statement. A missing table has none.
+
+    MySQL and MariaDB leave out the tables on which the user has no right at all.
+    """
+    rows = db.dialect.catalog.foreign_keys_to(conn, table.schema, table.name)
+    keys: list[ForeignKey] = []
+    for _, group in groupby(rows, lambda row: (row.table_schema, row.table_name, row.key_id)):
+        parts = list(group)
+        first = parts[0]
+        keys.append(
+            ForeignKey(
+                table=TableName(as_str(first.table_schema), as_str(first.table_name)),
+                columns=tuple(as_str(part.column_name) for part in parts),
+                referred_columns=tuple(as_str(part.referred_name) for part in parts),
+                on_delete=_ACTIONS.get(as_str(first.on_delete), OnDelete.UNKNOWN),
+                is_to_itself=bool(first.is_to_itself),
+            )
+        )
+    return keys
