@@ -14,8 +14,7 @@ from sqlalchemy.dialects import mysql
 from rowlock import App, Archive, Lifecycle, Retention, Ttl
 from rowlock.errors import DeclarationError
 from rowlock.features.retention import archive as moving
-from rowlock.features.retention import sweep
-from rowlock.features.retention.sql import key_of
+from rowlock.features.retention import scan
 from rowlock.testing import TestApp
 from support.databases import Database, SQLite
 from support.rows import NOW, count, insert, stamp, values
@@ -256,12 +255,12 @@ def test_the_source_waits_for_a_slow_archive(case: Case, database: Database, mon
         "postgresql": "SELECT setting::int / 1000 FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'",
         "mariadb": "SELECT @@idle_transaction_timeout",
     }.get(database.dialect, "SELECT @@wait_timeout")
-    sources, limits, lock_rows, copy = list[sa.Connection](), list[int](), moving.lock_rows, moving.copy
+    sources, limits, lock_due_rows, copy = list[sa.Connection](), list[int](), moving.lock_due_rows, moving.copy
 
     def note(*_: Any) -> None:
         limits.append(sources[0].exec_driver_sql(look).scalar_one())
 
-    monkeypatch.setattr(moving, "lock_rows", lambda conn, *args: sources.append(conn) or lock_rows(conn, *args))
+    monkeypatch.setattr(moving, "lock_due_rows", lambda conn, *args: sources.append(conn) or lock_due_rows(conn, *args))
     monkeypatch.setattr(moving, "copy", lambda *args: note() or copy(*args))
     filled(case, [31 * DAY])
     assert case[0].sweep().swept == 1
@@ -288,11 +287,11 @@ def test_a_sweep_gives_up_a_table_whose_rows_all_fail(case: Case, monkeypatch: p
     # contract: N3
     sizes = []
 
-    def fail(_conn: Any, _db: Any, _subject: Any, rows: list[Any]) -> None:
+    def fail(_conn: Any, _db: Any, _subject: Any, rows: Any, _copies: Any) -> None:
         sizes.append(len(rows))
         raise sa.exc.DataError("INSERT", {}, ValueError("too long"))
 
-    monkeypatch.setattr(sweep, "MAX_REFUSED", 2)
+    monkeypatch.setattr(scan, "MAX_REFUSED", 2)
     monkeypatch.setattr(moving, "copy", fail)
     t, source, _ = case
     live, _ = filled(case, [31 * DAY] * 8)
@@ -306,12 +305,12 @@ def test_the_report_counts_the_last_rows_of_a_table_that_was_given_up(
 ) -> None:  # contract: N3
     copy = moving.copy
 
-    def copy_only_two(conn: Any, db: Any, subject: Any, rows: list[Any]) -> Any:
-        if any(key_of(subject, row) > (2,) for row in rows):
+    def copy_only_two(conn: Any, db: Any, subject: Any, rows: Any, copies: Any) -> Any:
+        if max(rows) > (2,):
             raise sa.exc.DataError("INSERT", {}, ValueError("too long"))
-        return copy(conn, db, subject, rows)
+        return copy(conn, db, subject, rows, copies)
 
-    monkeypatch.setattr(sweep, "MAX_REFUSED", 2)
+    monkeypatch.setattr(scan, "MAX_REFUSED", 2)
     monkeypatch.setattr(moving, "copy", copy_only_two)
     t, source, _ = case
     live, _ = filled(case, [31 * DAY] * 8)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated, Any
@@ -27,9 +28,10 @@ def retention(
 ) -> None:
     """Show how long each table's rows are kept, and when the next sweep is. Workers sweep, this command doesn't.
 
-    With --dry-run, it also counts the rows that are due now, and says when the oldest of the others is due. Overrides
-    in the settings that are rejected are printed on stderr. "7 d + 8 h" means that rows are kept 8 hours longer,
-    because their column has no time zone and may hold local time.
+    With --dry-run, it also counts the rows that are due now, and says when the oldest of the others is due. It names
+    the tables whose references keep rows, and those that a cascade reaches. Overrides in the settings that are
+    rejected are printed on stderr. "7 d + 8 h" means that rows are kept 8 hours longer, because their times may be off
+    by a time zone.
 
     \b
     Examples:
@@ -52,19 +54,27 @@ def retention(
     for sentence in (*violations, *(f"table {each.table!r}: {each.error}" for each in plans if each.error)):
         output.note(sentence)
     for each in plans:
-        if each.margin:
-            output.note(_margin_note(each))
+        for sentence in _notes(each):
+            output.note(f"table {each.table!r}: {sentence}")
 
 
 def _in_hours(margin: timedelta) -> str:
     return f"{margin / timedelta(hours=1):g} h"
 
 
-def _margin_note(planned: RetentionPlan) -> str:
-    return (
-        f"table {planned.table!r}: rows are kept {_in_hours(planned.margin)} longer, because column "
-        f"{planned.column!r} may hold local times that are this far behind UTC. Use a column with a time zone."
-    )
+def _notes(planned: RetentionPlan) -> Iterator[str]:
+    if planned.margin:
+        yield (
+            f"rows are kept {_in_hours(planned.margin)} longer, because the times in column {planned.column!r} may be "
+            "off by this time zone difference. Use timestamptz on PostgreSQL, or run your sessions in UTC."
+        )
+    if planned.kept_by:
+        yield (
+            f"a row stays while a row of {' or '.join(planned.kept_by)} refers to it. Expired rows that stay for this "
+            f"reason: {planned.referenced:,}."
+        )
+    if planned.cascades_to:
+        yield f"deleting a row also deletes or changes rows of {', '.join(planned.cascades_to)}."
 
 
 def _row(planned: RetentionPlan) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from math import inf
 from time import monotonic
@@ -15,12 +15,13 @@ from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import atomic
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 from typing_extensions import override
 
 from rowlock.django.connection import BorrowedConnection, django_errors
 from rowlock.django.dialects import vendor_of
 from rowlock.django.middleware import async_connections, sync_connections, transaction_guard
+from rowlock.django.model_tables import DjangoOrm
 from rowlock.django.transaction import AtomicTransaction
 from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
@@ -36,9 +37,12 @@ from rowlock.store.dialects.time_zones import Offsets
 from rowlock.store.driver.interrupts import guard
 from rowlock.store.driver_errors import lock_timeout_error, translated
 from rowlock.store.qualify import qualifying
+from rowlock.store.types import JOINED
 
 P = ParamSpec("P")
 T = TypeVar("T")
+RECEIVER_S = 60
+"""The server ends a transaction of `run_with_orm` if a signal's receiver hangs for this long."""
 
 
 class DjangoDatabase(Database):
@@ -54,6 +58,7 @@ class DjangoDatabase(Database):
     def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
         self.alias = alias
         self.vendor = vendor_of(self.wrapper)
+        self.orm = DjangoOrm(alias)
         option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
         self.migrate_advice = f"run `manage.py migrate{option}`"
         self._has_own_url = url is not None
@@ -198,15 +203,38 @@ class DjangoDatabase(Database):
             try:
                 block.enter_context(self._atomic())
             except django.db.OperationalError as error:  # SQLite's BEGIN IMMEDIATE waits for the write lock
-                if self.dialect.errors.is_lock_timeout(self._failed_begin(error)):
+                if self.dialect.errors.is_lock_timeout(self._as_sqlalchemy_error(error)):
                     raise lock_timeout_error(self, "this transaction", is_callers=True) from error
                 raise
             yield block.enter_context(self.joined())
 
-    def _failed_begin(self, error: django.db.Error) -> DBAPIError:
+    def _as_sqlalchemy_error(self, error: django.db.Error) -> DBAPIError:
         """Return Django's error as SQLAlchemy's, which the dialects can classify."""
         cause: Any = error.__cause__ or error
         return cast("DBAPIError", DBAPIError.instance("BEGIN", None, cause, self.wrapper.Database.Error))
+
+    @override
+    def run_with_orm(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            with self._joined_atomically() as conn, qualifying(conn, self):
+                conn.info[JOINED] = True
+                self._prepare_own_session(conn)
+                return function(conn, self, *args, **kwargs)
+        except django.db.IntegrityError as error:  # PROTECT and RESTRICT have no error of the driver
+            raise IntegrityError(None, None, error) from error
+        except django.db.Error as error:
+            raise self._as_sqlalchemy_error(error) from error
+        finally:
+            connections.close_all()
+
+    def _prepare_own_session(self, conn: Connection) -> None:
+        """Make a connection of Django give way to other transactions, as Rowlock's own connections do."""
+        connector = self.dialect.connector
+        with self.wrapper.wrap_database_errors, closing(conn.connection.cursor()) as cursor:
+            connector.add_functions(cursor)
+            for limit in (self.vendor.short_lock_waits, connector.limit_silence(RECEIVER_S, local=True)):
+                if limit is not None:
+                    cursor.execute(limit)
 
     def attempt_scope(self, *, is_async: bool = False) -> Any:
         """Return the context manager that manages Django's connections during an attempt."""
@@ -232,7 +260,7 @@ class DjangoDatabase(Database):
             block.enter_context(self._atomic())
             conn = self.borrow()
         except django.db.Error as error:  # wrap it, because the worker detects outages by SQLAlchemy's errors
-            raise self._failed_begin(error) from error
+            raise self._as_sqlalchemy_error(error) from error
         self.vendor.before_task(wrapper.connection)
         transaction = AtomicTransaction(self, source, conn, wrapper, block)
         transaction.timeout_s = timeout_s

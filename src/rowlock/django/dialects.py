@@ -24,6 +24,8 @@ class Vendor:
 
     server_run: str | None = None
     """A query whose row changes when the server restarts, or another takes its place. None without a server."""
+    short_lock_waits: str | None = None
+    """A statement that makes a sweep's transaction wait at most a second for a row."""
     killed: int | str | None = None
     """The error code for a session that somebody has ended. A shutdown has it, too."""
 
@@ -104,6 +106,7 @@ class PostgreSQL(Vendor):
     """PostgreSQL with psycopg or psycopg2."""
 
     server_run = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
+    short_lock_waits = "SET LOCAL lock_timeout = 500"
     killed = "57P01"
 
     @override
@@ -183,6 +186,7 @@ class MySQL(Vendor):
 
     # The upper bits of UUID_SHORT() are the server's id and the time of its start.
     server_run = "SELECT CAST(CONCAT_WS(' ', HEX(@@hostname), @@port, UUID_SHORT() >> 24) AS CHAR)"
+    short_lock_waits = "SET innodb_lock_wait_timeout = 1"
     killed = 1927
 
     @override

@@ -24,8 +24,19 @@ class TableName(NamedTuple):
     schema: str | None
     name: str
 
+    @classmethod
+    def parse(cls, full_name: str) -> TableName:
+        """Split a name such as "shop.invoice"."""
+        schema, _, name = full_name.rpartition(".")
+        return cls(schema or None, name)
+
     def __str__(self) -> str:
         return self.name if self.schema is None else f"{self.schema}.{self.name}"
+
+    def may_be(self, other: TableName) -> bool:
+        """Return whether two names can mean the same table. A schema may be left out, and servers may ignore case."""
+        schemas = {each.schema.lower() for each in (self, other) if each.schema is not None}
+        return self.name.lower() == other.name.lower() and len(schemas) < 2
 
 
 class OnDelete(Enum):

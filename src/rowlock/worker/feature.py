@@ -61,6 +61,8 @@ class ConsumedTable:
     """Counts the rows in these states. Returns None if the table can't be read. Call it outside a transaction."""
     find_unreadable: Callable[[Connection, Database, int], list[str]]
     """Returns the ids of the rows that can't be decoded, among that many unfinished ones, formatted for a message."""
+    dead_letter_table: str | None = None
+    """The name of the table to which failed rows move."""
 
 
 class Feature(StoreFeature):

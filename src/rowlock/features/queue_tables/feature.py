@@ -40,6 +40,7 @@ class QueueTablesFeature(ConsumerFeature):
             from rowlock.features.queue_tables.sql.unreadable import find_unreadable
 
             slots = slots_of_subscription(app.settings, each)
+            dead_letters = each.dead_letter.table if each.dead_letter else None
             yield ConsumedTable(
                 each.name,
                 each.database,
@@ -49,6 +50,7 @@ class QueueTablesFeature(ConsumerFeature):
                 partial(_finding, each),
                 partial(count_rows, each),
                 partial(find_unreadable, each),
+                None if dead_letters is None else dead_letters.fullname,
             )
 
     @override

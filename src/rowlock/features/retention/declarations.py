@@ -27,10 +27,14 @@ class RetentionDeclarations:
     def lifecycle(self, table: Any, lifecycle: Lifecycle, *, database: str = "default") -> None:
         """Declare how long the rows of a table are kept.
 
-        Rows are deleted with a plain DELETE, so the ORM's cascades don't run, only the database's.
+        A Django model's rows are deleted as by `QuerySet.delete()`, with `on_delete` and signals. Other rows are
+        deleted with a plain DELETE, so only the database's cascades run, not SQLAlchemy's.
+
+        A row stays while another row refers to it. A cascade runs only if the table has no archive, and if the cascade
+        can't reach a table with a lifecycle, a floor or a subscription.
 
         Args:
-            table: A SQLAlchemy Table or a mapped class, with a primary key.
+            table: A SQLAlchemy Table, a mapped class or a Django model, with a primary key.
             lifecycle: The class of its rows, and when they are deleted.
             database: The name of the table's database.
 
@@ -44,7 +48,7 @@ class RetentionDeclarations:
         """Require a minimum retention for a table, because some code depends on its rows.
 
         Args:
-            table: A SQLAlchemy Table, a mapped class, or "rowlock_job".
+            table: A SQLAlchemy Table, a mapped class, a Django model, or "rowlock_job".
             at_least: The minimum, up to 100 years: seconds, a timedelta or a string such as "7d".
             who: The code that needs the rows. Shown if a shorter retention is refused. 1..1,000 bytes.
             why: Why it needs them, 1..1,000 bytes.
@@ -58,8 +62,9 @@ class RetentionDeclarations:
     def retention_guard(self, table: Any) -> Callable[[G], G]:
         """Call a function before rows of a declared table are deleted: `@app.retention_guard(Message)`.
 
-        It gets a list of at most 500 SQLAlchemy rows and returns those that may be deleted. It runs on a thread of
-        Rowlock's and may first clean up outside of the database. It can be called twice for the same row.
+        It gets at most 500 SQLAlchemy rows that no other row keeps, and returns those that may be deleted. It runs on
+        a thread of Rowlock's, for up to 10 minutes, and may first clean up outside of the database. It can be called
+        twice for the same row.
 
         With several guards, each gets the rows that the one before has returned. If a guard raises, or returns anything
         else, the whole batch stays.

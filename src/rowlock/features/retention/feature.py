@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from sqlalchemy.engine import Connection
 from typing_extensions import override
 
+from rowlock.features.retention.failures import Unsweepable
+from rowlock.features.retention.problems import find_problems
 from rowlock.features.retention.registry import lifecycles_of
+from rowlock.features.retention.tables import with_references
+from rowlock.model.admin.problems import Problem
 from rowlock.store import schema
+from rowlock.store.connections.database import Database
 from rowlock.worker.feature import Feature, consumed_tables
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.findings import Finding
@@ -20,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class RetentionFeature(Feature):
-    """Runs a sweeper for each database, and refuses lifecycles that would delete unprocessed rows."""
+    """Runs a sweeper for each database, reports if it has stopped, and refuses lifecycles that would lose rows."""
 
     name = "retention"
     fault_points = ("sweeper",)
@@ -35,6 +42,21 @@ class RetentionFeature(Feature):
         for table in consumed_tables(app):
             if why := lifecycles_of(app).check_consumed(table):
                 yield table.finding(self.name, why)
+
+    @override
+    def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
+        refusals: list[str] = []
+        for subject in lifecycles_of(app).subjects(db, {}, consumed_tables(app)):
+            if subject.model and subject.window is not None:
+                try:
+                    with_references(conn, db, subject)
+                except Unsweepable as why:
+                    refusals.append(f"app.lifecycle can't sweep {subject.model.__name__}, because {why}.")
+        return refusals
+
+    @override
+    def problems(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> Sequence[Problem]:
+        return find_problems(conn, db, has_lifecycles=bool(lifecycles_of(app)))
 
     @override
     def worker_services(

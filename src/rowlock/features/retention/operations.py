@@ -23,7 +23,8 @@ class RetentionView:
         """Return each declared table with its class, how long its rows are kept, and when the next sweep is due.
 
         Args:
-            dry_run: Also count the rows that a sweep would delete now, and find when the next row will expire.
+            dry_run: Also count the rows that a sweep would delete now, find when the next row will expire, and name the
+                tables that keep rows or that a cascade reaches.
             database: The name of a configured database, by default all, or the schema of `app.in_schema`.
         """
         found: list[RetentionPlan] = []

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -114,3 +115,33 @@ class Pace:
         """
         claimed = self._count_claims() - self._earlier_claims
         return self._rows < ROWS_PER_JOB * max(self._enqueued, claimed)
+
+
+class ChunkSize:
+    """The number of rows in a table's next transaction.
+
+    Usually the `Pace` decides. But deleting one row can be slow: it may cascade to thousands, run signals, or scan a
+    table whose foreign key has no index. Such a table begins with one row, and gets more while that stays fast.
+    """
+
+    def __init__(self) -> None:
+        self.rows = MIN_CHUNK
+        self._is_careful = False
+        self._fastest_s = inf
+
+    def start_small(self) -> None:
+        """Continue with one row, and shrink to one again whenever transactions are slow."""
+        self.rows = 1
+        self._is_careful = True
+
+    def adapt(self, pace: Pace, rows: int, took_s: float, max_rows: int) -> None:
+        """Choose the next size, after a transaction of `rows` rows."""
+        # Only the time that more rows have added counts. Smaller transactions wouldn't help against a slow network.
+        self._fastest_s = min(self._fastest_s, took_s)
+        added_s = took_s - self._fastest_s
+        if self._is_careful and added_s > CHUNK_S:
+            self.rows = max(1, rows // 2)
+        elif self.rows >= MIN_CHUNK:
+            self.rows = pace.next_chunk(self.rows, took_s, max_rows)
+        elif added_s < CHUNK_S / 2:
+            self.rows = min(MIN_CHUNK, max(self.rows, rows * 2))

@@ -6,14 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from sqlalchemy.exc import DBAPIError
-
+from rowlock.features.retention.failures import describe
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
-from rowlock.features.retention.sql import count_due, next_due
+from rowlock.features.retention.sql import count_due, count_referenced, next_due
 from rowlock.features.retention.sweep_lease import peek
-from rowlock.features.retention.tables import SweptTable
-from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
-from rowlock.model.messages.error_text import error_class
+from rowlock.features.retention.tables import SweptTable, with_references
+from rowlock.features.retention.time_zone_margin import Margins
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import aware
 
@@ -54,17 +52,26 @@ def _with_table_data(
 ) -> RetentionPlan:
     """Add the table's margin, and with `dry_run` its due rows. If the table can't be read, add the error."""
     try:
-        if may_need_margin(subject):
+        if subject.is_users:
             subject = margins.add_to(subject)
             planned = replace(planned, margin=subject.margin)
-        if not dry_run:
-            return planned
-        oldest = aware(db.run(next_due, subject))
-        return replace(planned, due=db.run(count_due, subject), oldest_goes_at=_expires_at(subject, oldest))
+        return _with_dry_run(db, planned, subject) if dry_run else planned
     except Exception as error:  # noqa: BLE001 - a custom column type can raise anything on a value that it can't read
-        # `run` takes any missing table for one of Rowlock's, so name the database's own error.
-        cause = error.__cause__ if isinstance(error.__cause__, DBAPIError) else error
-        return replace(planned, error=f"it can't be read: {error_class(cause)}")
+        return replace(planned, error=f"it can't be swept, because {describe(db, error)}")
+
+
+def _with_dry_run(db: Database, planned: RetentionPlan, subject: SweptTable) -> RetentionPlan:
+    if subject.is_users:
+        subject = db.run(with_references, subject)
+    referenced = db.run(count_referenced, subject)
+    return replace(
+        planned,
+        due=max(0, db.run(count_due, subject) - referenced),
+        referenced=referenced,
+        kept_by=tuple(dict.fromkeys(str(keeper.table) for keeper in subject.references.keepers)),
+        cascades_to=tuple(map(str, subject.references.reached)),
+        oldest_goes_at=_expires_at(subject, aware(db.run(next_due, subject))),
+    )
 
 
 def _expires_at(subject: SweptTable, at: datetime | None) -> datetime | None:

@@ -25,6 +25,7 @@ from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import check_text, short_repr
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
+from rowlock.store.foreign_keys import TableName
 from rowlock.store.sql_context import SqlContext
 from rowlock.worker.feature import ConsumedTable
 from rowlock.worker.setup.application import AppView
@@ -189,7 +190,16 @@ class Lifecycles:
             archive = subject.archive
             if archive is not None and archive.database == db.name and archive.keep is not None:
                 found.append(_archive_table(subject))
+        protected = self._protected(consumed)
+        found = [replace(subject, protected=protected) for subject in found]
         return [self._with_override(self._with_sources(subject), overrides) for subject in found]
+
+    def _protected(self, consumed: Sequence[ConsumedTable]) -> frozenset[TableName]:
+        """Return the tables with a rule of their own, of all databases, because two of those can share a server."""
+        names = [*self._floors, *(name for _, name in self._declared)]
+        names += [each.archive.table.fullname for each in self._declared.values() if each.archive]
+        names += [name for each in consumed for name in (each.name, each.dead_letter_table) if name]
+        return frozenset(map(TableName.parse, names))
 
     def _with_sources(self, subject: SweptTable) -> SweptTable:
         """Add the columns that archives copy into the table's time column."""

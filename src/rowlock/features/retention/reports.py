@@ -32,7 +32,7 @@ class TableSweep:
     table: str
     swept: int = 0
     skipped: int = 0
-    """The number of expired rows that were kept because of a guard, a lock, a concurrent update or an error."""
+    """The number of expired rows that were kept by a reference, a guard, a lock, a concurrent update or an error."""
     finished: bool = True
     """False if the sweep was cut short before the table's end. For a table that failed, see `SweepReport.errors`."""
 
@@ -97,6 +97,12 @@ class RetentionPlan:
     oldest_goes_at: datetime | None = None
     """When the next row will expire. Only set in a dry run."""
     error: str | None = None
-    """Why the table couldn't be read."""
+    """Why the table can't be swept."""
     margin: timedelta = timedelta(0)
-    """How much longer than `window` rows are kept, because the column has no time zone and may hold local time."""
+    """How much longer than `window` rows are kept, because the column's times may be off by a time zone."""
+    referenced: int | None = None
+    """How many expired rows stay for now, because other rows refer to them (dry run). `due` leaves them out."""
+    kept_by: tuple[str, ...] = ()
+    """The tables whose rows keep the rows that they refer to (dry run)."""
+    cascades_to: tuple[str, ...] = ()
+    """The tables in which deleting a row also deletes or changes rows (dry run)."""

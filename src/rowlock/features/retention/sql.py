@@ -14,11 +14,13 @@ import sqlalchemy as sa
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
-from rowlock.features.retention.sweep_lease import SweepLease, renew
+from rowlock.features.retention.sweep_lease import SweepLease, fenced
 from rowlock.features.retention.tables import SweptTable
+from rowlock.model.helpers.batched import batched
 from rowlock.store import failed_attempts, schema
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_columns import Key
+from rowlock.store.foreign_keys import TableName
 from rowlock.store.sql_context import SqlContext, database_now
 
 BATCH = 500
@@ -95,16 +97,13 @@ def remove(
 
     Raises `SweepLeaseLost`, and the database's errors. Then nothing was deleted.
     """
-    with db.transaction(conn):
-        renew(conn, db, lease)
+    with fenced(conn, db, lease):
         locked = lock_rows(conn, db, subject, branch, keys)
         if not locked:
             return 0
         due = _due(db, subject, branch, database_now(conn, db))
         if subject.table is schema.job:  # a job that was replayed after it was found must keep its steps
-            locked = [
-                tuple(row) for row in conn.execute(sa.select(*subject.keys).where(*subject.these(db, locked, due)))
-            ]
+            locked = _keys_where(conn, subject, subject.these(db, locked, due))
             if not locked:
                 return 0
         ids = [key[0] for key in locked]
@@ -120,13 +119,58 @@ def remove(
         return gone
 
 
+def remove_models(
+    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], lease: SweepLease
+) -> int:
+    """Like `remove`, for a Django model. Call it through `Database.run_with_orm`."""
+    assert db.orm is not None
+    with fenced(conn, db, lease):
+        due = lock_due_rows(conn, db, subject, branch, keys)
+        return db.orm.delete(subject.model, due) if due else 0
+
+
+def lock_due_rows(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
+    """Like `lock_rows`, but return only the rows that are still expired."""
+    locked = lock_rows(conn, db, subject, branch, keys)
+    if not locked:
+        return []
+    return _keys_where(conn, subject, subject.these(db, locked, _due(db, subject, branch, database_now(conn, db))))
+
+
 def lock_rows(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
-    """Lock the rows that still match the policy's filters, skipping locked rows. Return their keys."""
-    if not db.dialect.has_server:  # the transaction already holds SQLite's write lock
-        return list(keys)
-    still = [*subject.branches[branch], *subject.when]
-    statement = sa.select(*subject.keys).where(*subject.these(db, keys, still)).with_for_update(skip_locked=True)
-    return [tuple(row) for row in conn.execute(statement)]
+    """Lock the rows that still match the policy's filters, skipping locked rows. Return those that no row keeps."""
+    locked = list(keys)
+    if db.dialect.has_server:  # on SQLite, the transaction already holds the write lock
+        still = [*subject.branches[branch], *subject.when]
+        statement = sa.select(*subject.keys).where(*subject.these(db, keys, still)).with_for_update(skip_locked=True)
+        locked = [tuple(row) for row in conn.execute(statement)]
+    if locked and not db.dialect.catalog.references_lock_rows:
+        _lock_referred_indexes(conn, db, subject, locked)
+    # This must be a later statement than the lock, to see each reference that was committed before it.
+    kept = referenced(conn, db, subject, locked)
+    return [key for key in locked if key not in kept]
+
+
+def _lock_referred_indexes(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> None:
+    """Lock the rows' entries in the other indexes that foreign keys refer to, so that no new reference can appear."""
+    for names in subject.references.referred_columns:
+        if names != tuple(column.name for column in subject.keys):
+            entries = sa.select(*map(sa.column, names)).select_from(subject.table)
+            of_rows = entries.where(subject.in_keys(db, keys)).correlate(None)
+            conn.execute(entries.where(sa.tuple_(*entries.selected_columns).in_(of_rows)).with_for_update()).close()
+
+
+def referenced(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> dict[Key, TableName]:
+    """Return the keys of those rows that another row keeps, each with that row's table."""
+    kept: dict[Key, TableName] = {}
+    for keeper in subject.references.keepers:
+        if free := [key for key in keys if key not in kept]:
+            kept |= dict.fromkeys(_keys_where(conn, subject, [subject.in_keys(db, free), keeper.keeps]), keeper.table)
+    return kept
+
+
+def _keys_where(conn: Connection, subject: SweptTable, conditions: Sequence[ColumnElement[bool]]) -> list[Key]:
+    return [tuple(row) for row in conn.execute(sa.select(*subject.keys).where(*conditions))]
 
 
 def delete_locked(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> int:
@@ -135,12 +179,28 @@ def delete_locked(conn: Connection, db: SqlContext, subject: SweptTable, keys: S
 
 
 def count_due(conn: Connection, db: SqlContext, subject: SweptTable) -> int:
-    """Return how many rows a sweep would delete now."""
+    """Return how many rows are expired."""
     now = database_now(conn, db)
     total = 0
     for branch in range(len(subject.branches)):
         statement = sa.select(sa.func.count()).select_from(subject.table).where(*_due(db, subject, branch, now))
         total += conn.execute(statement).scalar_one()
+    return total
+
+
+def count_referenced(conn: Connection, db: SqlContext, subject: SweptTable) -> int:
+    """Return how many expired rows of a user's table other rows keep.
+
+    This pages like a sweep. One statement would be quadratic if a foreign key has no index.
+    """
+    total = 0
+    after = None
+    while subject.references.keepers:
+        page = find_due(conn, db, subject, 0, after)
+        total += sum(len(referenced(conn, db, subject, keys)) for keys in batched(page.keys, BATCH))
+        if not page.full:
+            break
+        after = page.cursor_after(len(page.keys))
     return total
 
 

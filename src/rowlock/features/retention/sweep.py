@@ -1,81 +1,70 @@
-"""One retention sweep of a database. It deletes pages round-robin across tables, until it is done or out of time."""
+"""One retention sweep of a database. It deletes pages round-robin across tables, until it is done or out of time.
+
+A table that fails or times out is given up until the next sweep, and the others go on. Only an outage ends the sweep.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from rowlock.errors import DatabaseUnavailable, LoginRefused
-from rowlock.features.retention.archive import Moved, TargetFailed, move
-from rowlock.features.retention.pace import MIN_CHUNK, Pace
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, LoginRefused
+from rowlock.features.retention.archive import Moved, move
+from rowlock.features.retention.failures import (
+    GuardFailed,
+    RowsFailed,
+    TableFailed,
+    Unsweepable,
+    describe,
+    is_contention,
+    is_statement_timeout,
+)
+from rowlock.features.retention.pace import Pace
 from rowlock.features.retention.reports import SweepReport, TableSweep
-from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, last_job_id, remove, rows_of
-from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
-from rowlock.features.retention.tables import Guard, SweptTable
-from rowlock.features.retention.time_zone_margin import Margins, may_need_margin
-from rowlock.model.helpers.batched import batched
-from rowlock.model.messages.error_text import error_class
+from rowlock.features.retention.scan import Scan, health_after
+from rowlock.features.retention.sql import (
+    BATCH,
+    KeyPage,
+    find_due,
+    key_of,
+    last_job_id,
+    referenced,
+    remove,
+    remove_models,
+    rows_of,
+)
+from rowlock.features.retention.sweep_lease import EVERY, SweepLease, SweepLeaseLost, renew
+from rowlock.features.retention.table_health import MANY_ROWS, TableHealth
+from rowlock.features.retention.tables import Guard, SweptTable, with_references
+from rowlock.features.retention.time_zone_margin import Margins
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.query_priority import QueryPriority
+from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.driver_errors import is_outage
+from rowlock.store.foreign_keys import TableName
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.runtime.timeouts import with_timeout
 
+T = TypeVar("T")
 Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
 
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
-MAX_REFUSED = 20
 TIMEOUT_S = 60.0
 """The statement timeout. Finding due rows is slow in a table without an index."""
-
-
-class TableFailed(Exception):  # noqa: N818 - named after the event
-    """The whole table can't be swept, because it is gone or read-only."""
-
-
-class GuardFailed(Exception):  # noqa: N818 - named after the event
-    """A user's guard raised an exception, or returned something that isn't allowed."""
-
-
-class Scan:
-    """A sweep's cursor and counters for one entry of a table's `SweptTable.branches`."""
-
-    def __init__(self, subject: SweptTable, branch: int, position: Mapping[str, Any]) -> None:
-        self.subject = subject
-        self.branch = branch
-        self.name = f"{subject.name}#{branch}"
-        at = position.get(self.name)
-        self.after = None if at is None else Cursor(at, None)
-        self.lacks_margin = may_need_margin(subject)
-        self.chunk = MIN_CHUNK
-        """The number of rows in the next transaction."""
-        self.ended = False
-        self.refused = 0
-        """The number of consecutive rows that failed, not counting constraint violations."""
-        self.swept = 0
-        self.skipped = 0
-
-    def count_deletion(self, gone: int, *, tried: int) -> None:
-        """Count the rows of one commit. They stay in the report even if the rest of their batch fails."""
-        self.swept += gone
-        self.skipped += tried - gone
-        if gone:
-            self.refused = 0
-
-    def count_failure(self, error: BaseException) -> None:
-        """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
-        self.skipped += 1
-        self.refused += not isinstance(error, IntegrityError)
-        if self.refused > MAX_REFUSED:
-            raise TableFailed from error
+GUARD_TIMEOUT_S = 600.0
+"""A guard may make a request for each of its rows."""
+BATCH_S = 30.0
+"""After the sweep's time is up, a batch that has begun may go on for this long, so that a guard's work isn't lost."""
+LAST_TURN = "last turn"
+"""The key in a position for the scan in which the time ran out."""
 
 
 class Sweep:
@@ -101,145 +90,229 @@ class Sweep:
         self._until = until
         self._paced = paced
         self._pace = pace
-        self._errors: Counter[str] = Counter()
+        self._subjects = [subject for subject in subjects if subject.window is not None]
         self._scans = [
             Scan(subject, branch, lease.position)
-            for subject in subjects
-            if subject.window is not None
+            for subject in self._subjects
+            if not self._was_given_up(subject)
             for branch in range(len(subject.branches))
         ]
+        self._last_turn = lease.position.get(LAST_TURN)
 
     async def run(self) -> None:
         """Sweep until nothing is due or the time is up. Raise `SweepLeaseLost` or a database error."""
-        left = self._scans
-        while left and self._has_time():
+        left = self._in_turn()
+        while left:
             for scan in left:  # one page per table, so that a large table doesn't starve the others
                 if not self._has_time():
                     return
                 await self._guarded_page(scan)
             left = [scan for scan in left if not scan.ended]
 
+    def _in_turn(self) -> list[Scan]:
+        """Return the scans, beginning after the one that has used up the time before. It may do so again."""
+        names = [scan.name for scan in self._scans]
+        first = names.index(self._last_turn) + 1 if self._last_turn in names else 0
+        return self._scans[first:] + self._scans[:first]
+
+    def _was_given_up(self, subject: SweptTable) -> bool:
+        """Return whether an earlier part of this sweep has given the table up. Trying again could take a timeout."""
+        at = self._health_of(subject).given_up_at
+        return bool(self._lease.position) and at is not None and abs(self._db.clock.host_now() - at) < EVERY
+
+    # --- the result -----------------------------------------------------------------------------------------
+
     def report(self) -> SweepReport:
         """Return what was done so far."""
         tables: dict[str, TableSweep] = {}
+        errors: list[str] = []
         for scan in self._scans:
-            was = tables.get(scan.subject.name) or TableSweep(self._db.name, scan.subject.name)
-            tables[scan.subject.name] = TableSweep(
+            name = scan.subject.name
+            was = tables.get(name) or TableSweep(self._db.name, name)
+            tables[name] = TableSweep(
                 was.database, was.table, was.swept + scan.swept, was.skipped + scan.skipped, was.finished and scan.ended
             )
+            for what, count in scan.errors.items():
+                times = f" ({count} times)" if count > 1 else ""
+                errors.append(f"table {name!r} of database {self._db.name!r} {what}{times}")
         return SweepReport(
             swept=sum(each.swept for each in tables.values()),
             skipped=sum(each.skipped for each in tables.values()),
-            errors=tuple(f"{text} ({count} times)" if count > 1 else text for text, count in self._errors.items()),
+            errors=tuple(dict.fromkeys(errors)),
             finished=all(each.finished for each in tables.values()),
             tables=tuple(tables.values()),
         )
 
-    def position(self) -> dict[str, Any]:
-        """Return where the next sweep resumes. Empty if this one is finished."""
-        places = {scan.name: scan.after.at for scan in self._scans if scan.after is not None and not scan.ended}
-        return {name: at for name, at in places.items() if isinstance(at, str | int | float)}
+    def handover(self) -> SweepLease:
+        """Return the lease with what the next sweep must know."""
+        health = {subject.name: self._new_health(subject) for subject in self._subjects}
+        known = {name: each for name, each in health.items() if each != TableHealth()}
+        return replace(self._lease, position=self._position(), health=known)
 
-    # --- a page --------------------------------------------------------------------------------------------
+    def _position(self) -> dict[str, Any]:
+        """Return where the next sweep resumes. Empty if this one is finished."""
+        unfinished = [scan for scan in self._scans if not scan.ended]
+        places = {scan.name: scan.after.at for scan in unfinished if scan.after is not None}
+        stored = {name: at for name, at in places.items() if isinstance(at, str | int | float)}
+        return stored | {LAST_TURN: self._last_turn} if unfinished else {}
+
+    def _health_of(self, subject: SweptTable) -> TableHealth:
+        return self._lease.health.get(subject.name, TableHealth())
+
+    def _new_health(self, subject: SweptTable) -> TableHealth:
+        scans = [scan for scan in self._scans if scan.subject.name == subject.name]
+        return health_after(self._health_of(subject), scans, self._db.clock.host_now())
+
+    # --- a page ---------------------------------------------------------------------------------------------
 
     async def _guarded_page(self, scan: Scan) -> None:
         """Sweep a page. If only this table fails, the others go on. If the database is down, the sweep ends."""
         try:
-            await self._page(scan)
-        except (SweepLeaseLost, DatabaseUnavailable, LoginRefused, OSError):
-            raise
+            if not scan.has_begun:
+                await self._begin(scan)
+            if not scan.ended and self._has_time():
+                await self._page(scan)
         except Exception as error:
-            if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
+            if self._ends_the_sweep(error):
                 raise
             scan.ended = True
-            cause = error.__cause__ if isinstance(error, TableFailed) else None
-            self._record_error(
-                scan,
-                f"was skipped until the next sweep, because sweeping it failed with {_error_classes(cause or error)}",
+            scan.given_up_at = self._db.clock.host_now()
+            scan.record_error(
+                f"was skipped until the next sweep, because {describe(self._db, error)}",
+                is_lasting=not is_contention(self._db, error),
             )
 
+    async def _begin(self, scan: Scan) -> None:
+        """Ask the database about a user's table. Then sweep the tables that keep its rows, which may free them."""
+        scan.has_begun = True
+        self._last_turn = scan.name
+        if not scan.subject.is_users:
+            return
+        scan.subject = await self._with_margin(scan.subject)
+        scan.subject = await self._read(with_references, scan.subject)
+        if scan.subject.references or scan.subject.model:
+            scan.chunk.start_small()
+        keepers = [keeper.table for keeper in scan.subject.references.keepers]
+        for other in self._scans:
+            if not other.has_begun and any(map(TableName.parse(other.subject.name).may_be, keepers)):
+                await self._guarded_page(other)
+
+    async def _with_margin(self, subject: SweptTable) -> SweptTable:
+        """Find the table's margin. Raise `TableFailed` if it stays unknown, so that no row is deleted on a guess."""
+        try:
+            return await with_timeout(self._db, self._blocking(partial(self._margins.add_to, subject)), TIMEOUT_S)
+        except (DatabaseUnavailable, LoginRefused) as error:  # the sweep's own connections may still work
+            raise TableFailed from error
+
     async def _page(self, scan: Scan) -> None:
-        if scan.lacks_margin:
-            await self._add_margin(scan)
-        page: KeyPage = await self._read(find_due, scan.subject, scan.branch, scan.after)
+        self._last_turn = scan.name
+        subject = scan.subject
+        page: KeyPage = await self._read(find_due, subject, scan.branch, scan.after)
         if page.full:  # otherwise the table is about to be done
             self._pace.count_enqueues(await self._read(last_job_id))
         done = 0
         while done < len(page.keys):
-            if not self._has_time():
-                return
-            size = BATCH if scan.subject.guards else scan.chunk
+            size = BATCH if subject.guards or subject.references.keepers else scan.chunk.rows
             keys = page.keys[done : done + size]
-            await self._batch(scan, keys)
+            if not (self._has_time() and await self._batch(scan, keys)):
+                return
             done += len(keys)
             scan.after = page.cursor_after(done)
         if not page.full:
             scan.ended = True
+            self._report_references(scan)
 
-    async def _add_margin(self, scan: Scan) -> None:
-        """Find the table's margin. Raise `TableFailed` if it stays unknown, so that no row is deleted on a guess."""
-        work = partial(self._margins.add_to, scan.subject)
-        try:
-            scan.subject = await with_timeout(self._db, self._blocking(work), TIMEOUT_S)
-        except (DatabaseUnavailable, LoginRefused) as error:  # the sweep's own connections may still work
-            raise TableFailed from error
-        scan.lacks_margin = False
-
-    async def _batch(self, scan: Scan, keys: Sequence[Key]) -> None:
-        allowed = await self._allowed(scan, keys) if scan.subject.guards else keys
-        scan.skipped += len(keys) - len(allowed)
-        if not allowed:  # reading the rows was work, too
-            await self._pause()
-        for chunk in batched(allowed, scan.chunk):
-            before_s = self._pace.worked_s
-            await self._take(scan, chunk)
-            scan.chunk = self._pace.next_chunk(
-                scan.chunk, self._pace.worked_s - before_s, self._max_chunk(scan.subject)
+    def _report_references(self, scan: Scan) -> None:
+        """Record an error if references keep many rows, and nothing else is deleted any more."""
+        is_alive = scan.swept or self._health_of(scan.subject).has_deleted_lately(self._db.clock.host_now())
+        if scan.referenced >= MANY_ROWS and not is_alive:
+            tables = ", ".join(sorted(scan.kept_by)) or "other tables"
+            scan.record_error(
+                f"kept {scan.referenced:,} expired rows and deleted none, because rows of {tables} refer to them. "
+                "Give those a lifecycle, or delete them"
             )
+
+    # --- a batch --------------------------------------------------------------------------------------------
+
+    async def _batch(self, scan: Scan, keys: Sequence[Key]) -> bool:
+        """Delete those of the rows that no reference and no guard keeps. Return False if the time ran out first."""
+        left = await self._allowed(scan, await self._unreferenced(scan, keys))
+        if not left:  # reading the rows was work, too
             await self._pause()
+        until = max(self._until, monotonic() + BATCH_S)
+        while left and monotonic() < until:
+            done = await self._chunk(scan, left[: scan.chunk.rows])
+            left = left[done:]
+            await self._pause()
+        return not left
+
+    async def _unreferenced(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
+        """Return the keys of the rows that no other row keeps. The transaction checks that again, under its locks."""
+        if not scan.subject.references.keepers:
+            return keys
+        kept: dict[Key, TableName] = await self._read(referenced, scan.subject, keys)
+        scan.count_referenced(len(kept))
+        scan.kept_by.update(map(str, kept.values()))
+        return [key for key in keys if key not in kept]
+
+    async def _allowed(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
+        """Return the keys of the rows that every guard allows to be deleted."""
+        if not (keys and scan.subject.guards):
+            return keys
+        rows: list[Any] = await self._read(rows_of, scan.subject, scan.branch, keys)
+        for guard in scan.subject.guards:
+            rows = await self._ask_guard(scan, guard, rows) if rows else []
+        scan.skipped += len(keys) - len(rows)
+        return [key_of(scan.subject, row) for row in rows]
+
+    async def _ask_guard(self, scan: Scan, guard: Guard, rows: list[Any]) -> list[Any]:
+        name = getattr(guard, "__qualname__", type(guard).__name__)
+        fault_points.hit("sweeper")
+        try:
+            async with asyncio.timeout(GUARD_TIMEOUT_S):
+                return await self._blocking(partial(_apply_guard, guard, rows))
+        except TimeoutError:
+            raise Unsweepable(f"guard {name} didn't return within {GUARD_TIMEOUT_S:g} s") from None
+        except GuardFailed as failure:
+            scan.record_error(f"kept expired rows. Guard {name} failed, because {describe(self._db, failure)}")
+            return []
+
+    # --- a chunk --------------------------------------------------------------------------------------------
+
+    async def _chunk(self, scan: Scan, keys: Sequence[Key]) -> int:
+        """Take rows in one transaction, and choose the size of the next. Return how many of the keys are done."""
+        before_s = self._pace.worked_s
+        try:
+            await self._take(scan, keys)
+        except (DBAPIError, DatabaseUnavailable) as error:
+            if len(keys) == 1 or not is_statement_timeout(self._db, error):
+                raise
+            scan.chunk.start_small()
+            return 0
+        scan.chunk.adapt(self._pace, len(keys), self._pace.worked_s - before_s, self._max_chunk(scan.subject))
+        return len(keys)
 
     def _max_chunk(self, subject: SweptTable) -> int:
         """Return the most rows for one transaction. Only integer keys are cheap enough to send by the thousand."""
         limits = [self._db.dialect.max_sweep_chunk]
         if subject.archive is not None:
             limits += [BATCH, self._databases[subject.archive.database].dialect.max_sweep_chunk]
-        if not subject.has_integer_key:
+        if subject.model or not subject.has_integer_key:
             limits.append(BATCH)
         return min(limits)
-
-    async def _pause(self) -> None:
-        if self._paced:
-            await self._pace.pause(self._until)
-
-    async def _allowed(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
-        """Return the keys of the rows that every guard allows to be deleted."""
-        rows: list[Any] = await self._read(rows_of, scan.subject, scan.branch, keys)
-        for guard in scan.subject.guards:
-            if not rows:
-                break
-            fault_points.hit("sweeper")
-            try:
-                rows = await self._blocking(partial(_apply_guard, guard, rows))
-            except GuardFailed as failure:
-                name = getattr(guard, "__qualname__", type(guard).__name__)
-                why = _error_classes(failure.__cause__ or failure)
-                self._record_error(scan, f"kept expired rows, because guard {name} failed with {why}")
-                return []
-        return [key_of(scan.subject, row) for row in rows]
 
     async def _take(self, scan: Scan, keys: Sequence[Key]) -> None:
         """Delete or archive these rows. On an error, bisect them, so that only the failing row stays."""
         for left in reversed(range(TRIES)):
             try:
                 gone = await self._take_all(scan, keys)
-            except (DBAPIError, TargetFailed) as error:
-                if isinstance(error, DBAPIError):
-                    if self._ends_the_sweep(error):
-                        raise
-                    if self._db.dialect.errors.is_conflict(error) and left:
-                        continue
+            except (DBAPIError, RowsFailed) as error:
+                if self._ends_the_sweep(error) or is_statement_timeout(self._db, error):
+                    raise
+                if isinstance(error, DBAPIError) and self._db.dialect.errors.is_conflict(error) and left:
+                    continue
                 if len(keys) == 1:
-                    self._skip_row(scan, error.__cause__ if isinstance(error, TargetFailed) else error)
+                    self._skip_row(scan, error)
                     return
                 break
             else:
@@ -253,57 +326,90 @@ class Sweep:
         await self._take(scan, keys[:half])
         await self._take(scan, keys[half:])
 
-    def _skip_row(self, scan: Scan, error: BaseException | None) -> None:
+    def _skip_row(self, scan: Scan, error: BaseException) -> None:
         """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
-        assert error is not None
+        if isinstance(error, IntegrityError) and scan.subject.references.reached:  # the cascade has met a reference
+            scan.count_referenced(1)
+            return
         scan.count_failure(error)
-        self._record_error(
-            scan, f"kept an expired row, because deleting or archiving it failed with {_error_classes(error)}"
+        scan.record_error(
+            f"kept an expired row, because {describe(self._db, error)}", is_lasting=not is_contention(self._db, error)
         )
 
     async def _take_all(self, scan: Scan, keys: Sequence[Key]) -> int:
         subject = scan.subject
         args = (subject, scan.branch, keys, self._lease)
-        timed = self._pace.write
         fault_points.hit("sweeper")
+        if subject.model:
+            return await self._off_loop(partial(self._delete_models, *args), asyncio.timeout(TIMEOUT_S))
         if subject.archive is None:
-            return await with_timeout(self._db, self._db.arun(timed, remove, *args), TIMEOUT_S, QueryPriority.UPKEEP)
+            return await self._query(self._db.arun(self._pace.write, remove, *args))
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await with_timeout(
-                self._db, self._db.arun(timed, move, *args, None), TIMEOUT_S, QueryPriority.UPKEEP
-            )
+            moved: Moved = await self._query(self._db.arun(self._pace.write, move, *args, None))
         else:
             server = self._db if self._db.dialect.has_server else target
-            moved = await with_timeout(
-                server, self._blocking(lambda: self._db.run(timed, move, *args, target)), TIMEOUT_S
-            )
+            work = partial(self._db.run, self._pace.write, move, *args, target)
+            moved = await self._off_loop(work, server.within(TIMEOUT_S))
         for _ in range(moved.taken):
-            self._record_error(
-                scan,
+            scan.record_error(
                 f"kept an expired row, because the archive {subject.archive.table.fullname!r} has another row with "
-                "its key",
+                "its key"
             )
         return moved.moved
+
+    def _delete_models(self, *args: Any) -> int:
+        try:
+            return self._db.run_with_orm(self._pace.write, remove_models, *args)
+        except (DBAPIError, SweepLeaseLost, DatabaseBusy) as error:
+            if is_outage(self._db, error) and not is_statement_timeout(self._db, error):
+                raise TableFailed from error  # the sweep's own connections may still work
+            raise
+        except BaseException as error:  # a signal's receiver: even its SystemExit must not end the sweeper
+            raise RowsFailed from error
 
     # --- helpers --------------------------------------------------------------------------------------------
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await with_timeout(
-            self._db, self._db.aread(self._pace.read, function, *args), TIMEOUT_S, QueryPriority.UPKEEP
+        return await self._query(self._db.aread(self._pace.read, function, *args))
+
+    async def _query(self, statement: Awaitable[T]) -> T:
+        try:
+            return await with_priority(QueryPriority.UPKEEP, statement, self._db.within(TIMEOUT_S))
+        except TimeoutError:
+            raise await self._timeout_of_table() from None
+
+    async def _off_loop(self, work: Callable[[], Any], timeout: asyncio.Timeout) -> Any:
+        try:
+            async with timeout:
+                return await self._blocking(work)
+        except TimeoutError:
+            raise await self._timeout_of_table() from None
+
+    async def _timeout_of_table(self) -> Unsweepable:
+        """Return the error for a table that took too long. Raise `DatabaseUnavailable` if the database is silent."""
+        await with_timeout(self._db, self._db.arun(renew, self._lease), TIMEOUT_S, QueryPriority.UPKEEP)
+        return Unsweepable(
+            f"a step took over {TIMEOUT_S:g} s. Check the indexes on its time column and on the foreign keys that "
+            "refer to it, and any code that runs when a row is deleted"
         )
+
+    async def _pause(self) -> None:
+        if self._paced:
+            await self._pace.pause(self._until)
 
     def _has_time(self) -> bool:
         return monotonic() < self._until
 
-    def _ends_the_sweep(self, error: DBAPIError) -> bool:
+    def _ends_the_sweep(self, error: Exception) -> bool:
         """Whether the error affects all tables: a database outage, or a timeout on SQLite's write lock."""
+        if isinstance(error, SweepLeaseLost | LoginRefused | DatabaseBusy):
+            return True
         dialect = self._db.dialect
-        return is_outage(self._db, error) or (not dialect.has_server and dialect.errors.is_lock_timeout(error))
-
-    def _record_error(self, scan: Scan, what: str) -> None:
-        self._errors[f"table {scan.subject.name!r} of database {self._db.name!r} {what}"] += 1
+        if isinstance(error, DBAPIError) and not dialect.has_server and dialect.errors.is_lock_timeout(error):
+            return True
+        return is_outage(self._db, error) and not is_statement_timeout(self._db, error)
 
 
 def _apply_guard(guard: Guard, rows: list[Any]) -> list[Any]:
@@ -322,10 +428,3 @@ def _checked_guard_result(answer: Any, rows: list[Any]) -> list[Any]:
     if len(allowed) != len(chosen):
         raise ValueError("A guard must return some of the rows that it received, but this one returned something else.")
     return allowed
-
-
-def _error_classes(error: BaseException) -> str:
-    """Return the class names of the error and its driver error. Omit the message, which could contain row data."""
-    original: object = getattr(error, "orig", None)
-    name = error_class(error)
-    return f"{name} ({error_class(original)})" if isinstance(original, BaseException) else name

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
@@ -14,6 +14,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import IntegrityError
 
 from rowlock.errors import LeaseLost
+from rowlock.features.retention import table_health
+from rowlock.features.retention.table_health import TableHealth
 from rowlock.model.helpers.durations import whole_ms
 from rowlock.store import schema
 from rowlock.store.sql_context import SqlContext, database_now
@@ -31,10 +33,12 @@ class SweepLeaseLost(LeaseLost):
 
 @dataclass(frozen=True, slots=True)
 class SweepLease:
-    """The sweeper's token, and the position at which an unfinished sweep stopped."""
+    """The sweeper's token, and what the sweep before has left for it."""
 
     token: str
     position: Mapping[str, Any]
+    """Where an unfinished sweep stopped. Empty after a finished one."""
+    health: Mapping[str, TableHealth]
 
 
 def peek(conn: Connection, db: SqlContext, every: timedelta, token: str | None = None) -> tuple[float, datetime | None]:
@@ -73,8 +77,8 @@ def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, earl
     with db.transaction(conn):
         if conn.execute(statement, {"token": token} | db.now_params()).rowcount != 1:
             return None
-        stored = conn.execute(select(schema.sweep.c.position).where(schema.sweep.c.name == NAME)).scalar_one()
-    return SweepLease(token, _read(stored))
+        row = conn.execute(select(schema.sweep).where(schema.sweep.c.name == NAME)).one()
+    return SweepLease(token, _read(row.position), table_health.decode(row.health))
 
 
 def renew(conn: Connection, db: SqlContext, lease: SweepLease) -> None:
@@ -89,15 +93,27 @@ def renew(conn: Connection, db: SqlContext, lease: SweepLease) -> None:
         raise SweepLeaseLost("Another worker has taken over the sweep, so this one is stopping.")
 
 
-def release(conn: Connection, db: SqlContext, lease: SweepLease, pause: timedelta, position: Mapping[str, Any]) -> None:
-    """Release the lease. The next sweep is due after `pause`, and resumes at `position`."""
+@contextmanager
+def fenced(conn: Connection, db: SqlContext, lease: SweepLease) -> Generator[None]:
+    """Run the block in a transaction that commits only under the lease. Raises `SweepLeaseLost`.
+
+    The renewal comes last. Otherwise a DELETE that hangs would keep the lease's row locked, and so stop all tables.
+    """
+    with db.transaction(conn):
+        yield
+        renew(conn, db, lease)
+
+
+def release(conn: Connection, db: SqlContext, lease: SweepLease, pause: timedelta) -> None:
+    """Release the lease. The next sweep is due after `pause`, and gets the lease's position and health."""
     now = db.dialect.now(db)
     statement = text(
-        f"UPDATE rowlock_sweep SET token = NULL, lease_expires_at = NULL, position = :position,"
+        f"UPDATE rowlock_sweep SET token = NULL, lease_expires_at = NULL, position = :position, health = :health,"
         f" next_at = {db.dialect.plus_ms(now, str(whole_ms(pause)))} WHERE name = '{NAME}' AND token = :token"
     )
-    stored = msgspec.json.encode(position).decode() if position else None
-    conn.execute(statement, {"token": lease.token, "position": stored} | db.now_params())
+    position = msgspec.json.encode(lease.position).decode() if lease.position else None
+    params = {"token": lease.token, "position": position, "health": table_health.encode(lease.health)}
+    conn.execute(statement, params | db.now_params())
 
 
 def _ensure_row(conn: Connection) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 import secrets
 from collections.abc import Mapping
@@ -115,7 +116,7 @@ class Sweeper(Service):
             report = replace(report, reclaimed=await self._reclaim())
         fault_points.hit("sweeper")
         pause = EVERY if report.finished else timedelta(seconds=pace.pause_s())
-        await self.query(db.arun(release, lease, pause, sweep.position()))
+        await self.query(db.arun(release, sweep.handover(), pause))
         self._report(report)
         return report
 
@@ -141,7 +142,8 @@ class Sweeper(Service):
             where = ", ".join(
                 f"{pluralize(each.swept, 'row')} from {each.table}" for each in report.tables if each.swept
             )
-            log.info(
+            log.log(
+                logging.WARNING if report.errors else logging.INFO,
                 "database %r: swept %s in %.1f s.%s%s%s%s",
                 self.db.name,
                 where or "no rows",

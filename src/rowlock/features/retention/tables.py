@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, cast
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Table
+from sqlalchemy.engine import Connection
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle
+from rowlock.features.retention.references import References, read_references
 from rowlock.model.helpers import columns as declared
+from rowlock.model.helpers.django_models import model_of
 from rowlock.model.helpers.validation import short_repr
+from rowlock.store import schema
+from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_columns import Key
+from rowlock.store.foreign_keys import TableName
 from rowlock.store.sql_context import SqlContext
 
 Guard = Callable[[Sequence[Any]], object]
@@ -47,11 +53,25 @@ class SweptTable:
     """If the table is an archive, the databases and columns from which `time` gets its values."""
     margin: timedelta = timedelta(0)
     """How much longer than `window` rows stay, because `time` may hold local time. `Margins` sets it."""
+    protected: frozenset[TableName] = frozenset()
+    """The application's tables that have a rule of their own, so that no cascade may reach them."""
+    references: References = field(default_factory=References)
+    """The foreign keys to the table. `with_references` sets them."""
 
     @property
     def name(self) -> str:
         """Return the table's name, with its schema if it is declared with one."""
         return f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
+
+    @property
+    def is_users(self) -> bool:
+        """Whether the table is the application's. Rowlock's own have neither foreign keys nor local times."""
+        return self.table.metadata is not schema.metadata
+
+    @property
+    def model(self) -> Any:
+        """The Django model whose `delete` removes the rows, or None for a plain DELETE."""
+        return model_of(self.table)
 
     @property
     def has_integer_key(self) -> bool:
@@ -95,6 +115,13 @@ class ArchiveTarget:
     columns: tuple[tuple[Column[Any], Column[Any]], ...]
     """Pairs of source column and archive column."""
     keep: timedelta | None
+
+
+def with_references(conn: Connection, db: Database, subject: SweptTable) -> SweptTable:
+    """Return a user's table with the foreign keys that refer to it now. Raises `Unsweepable`."""
+    has_archive = subject.archive is not None
+    references = read_references(conn, db, subject.table, subject.protected, has_archive=has_archive)
+    return replace(subject, references=references)
 
 
 def _cutoff(now: datetime, span: timedelta) -> datetime:
@@ -172,6 +199,10 @@ def archive_of(subject: SweptTable, given: object, database: str, *, what: str) 
     archive = subject.lifecycle.archive
     assert archive is not None
     table = table_of(given, what=f"{what}: archive")
+    if subject.model or model_of(table):
+        raise DeclarationError(
+            f"{what}: an archive can't be used with Django models. Copy the row in a pre_delete receiver instead."
+        )
     if table is subject.table or (table.fullname == subject.name and database == subject.database):
         raise DeclarationError(f"{what}: the archive of table {subject.name!r} is the table itself. Use another table.")
     by_name = {column.name: column for column in table.c}

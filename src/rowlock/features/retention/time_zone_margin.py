@@ -1,7 +1,8 @@
 """Keep rows longer if their column may hold local time. Retention may delete late, but never early.
 
 West of UTC, a local time looks older than it is, so the cutoff moves back. It never moves forward in the east, because
-the same column may also hold UTC.
+the same column may also hold UTC. MySQL's `TIMESTAMP` is the other way round: east of UTC, the server takes a time in
+UTC for local time, and so stores an instant that is too early.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from sqlalchemy import Column
 from sqlalchemy.engine import Connection
 
 from rowlock.features.retention.tables import SweptTable
-from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import Offsets, Storage
 from rowlock.store.sql_context import database_now
@@ -25,17 +25,12 @@ _EARLIEST = datetime(1971, 1, 1, tzinfo=UTC)
 """MySQL and Windows know no offsets before 1970."""
 
 
-def may_need_margin(subject: SweptTable) -> bool:
-    """Return whether this is a user's table whose rows expire."""
-    return subject.window is not None and subject.table.metadata is not schema.metadata
-
-
 class Margins:
     """Finds the margins of a database's tables for one sweep, and logs in at most once for all of them."""
 
     def __init__(self, db: Database, subjects: Sequence[SweptTable], databases: Mapping[str, Database]) -> None:
         self._db = db
-        self._subjects = [each for each in subjects if may_need_margin(each)]
+        self._subjects = [each for each in subjects if each.is_users and each.window is not None]
         self._databases = databases
         self._now: datetime | None = None
         self._offsets: dict[Database, Offsets | Exception] = {}
@@ -59,11 +54,14 @@ class Margins:
     def _margin(self, db: Database, column: Column[Any], moments: Sequence[datetime]) -> timedelta:
         """Return how much too old a value can look that was written into the column at one of these moments."""
         storage = db.run(_storage, column)
-        if storage is Storage.INSTANT:
+        zones = db.dialect.time_zones
+        if storage is Storage.INSTANT and not (zones.drivers_drop_zones and zones.is_timestamp(column)):
             return timedelta(0)
         offsets = [offset for at, offset in self._application_offsets(db) if at in moments]
+        if storage is Storage.INSTANT:
+            return max([timedelta(0), *offsets])
         if db.dialect.has_server:
-            offsets += [db.dialect.time_zones.type_offset(column, at) for at in moments]
+            offsets += [zones.type_offset(column, at) for at in moments]
         elif db.run(_defaults_to_local_time, column):  # SQLite's local time is that of this machine
             offsets += [at.astimezone().utcoffset() or timedelta(0) for at in moments]
         behind = -min([timedelta(0), *offsets])

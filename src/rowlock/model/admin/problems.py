@@ -63,6 +63,8 @@ class ProblemKind(StrEnum):
     SKIPPING_SCHEDULE = "skipping_schedule"
     """A schedule skips its runs, because the job of an earlier run hasn't ended."""
     PAUSED_SCHEDULE = "paused_schedule"
+    STOPPED_RETENTION = "stopped_retention"
+    """Expired rows aren't deleted, because of an error, because other rows keep all of them, or without a worker."""
     UNREAD_SIGNAL = "unread_signal"
     """Jobs have ended without reading signals that were sent to them."""
     BLOCKED = "blocked"
@@ -87,7 +89,7 @@ class Problem:
     database: str = ""
     queue: str | None = None
     table: str | None = None
-    """The queue table, if `queue` names a subscription."""
+    """The queue table, if `queue` names a subscription, or the table whose retention has stopped."""
     limit: str | None = None
     """The limit's declared name, without a value of `per`."""
     job: str | None = None

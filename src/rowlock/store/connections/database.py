@@ -37,6 +37,7 @@ from rowlock.store.driver.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.driver_errors import is_outage, lock_timeouts_translated, translated, unavailable
 from rowlock.store.feature import StoreFeature
 from rowlock.store.migrations import blame_version
+from rowlock.store.orm import Orm
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sql_context import SqlContext
@@ -79,6 +80,8 @@ class Database(SqlContext):
     wrong_database_advice = "pass a connection to that database"
     has_async_transactions = True
     """Whether an async handler's transaction includes the application's writes."""
+    orm: Orm | None = None
+    """The ORM of the web framework that has configured this database."""
 
     def __init__(
         self,
@@ -324,6 +327,10 @@ class Database(SqlContext):
     def framework_transaction(self, source: Any, timeout_s: float | None) -> AbstractContextManager[Any] | None:
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
         return None
+
+    def run_with_orm(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `run`, but in a transaction of `orm`. Call it on a thread of its own, whose connections it closes."""
+        return self.run(function, *args, **kwargs)
 
     @contextmanager
     def begin(self) -> Generator[Connection]:

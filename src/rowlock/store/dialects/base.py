@@ -27,6 +27,7 @@ from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.errors import ErrorsHooks
 from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.dialects.time_zones import PostgreSQLTimeZones, TimeZones
+from rowlock.store.dialects.verbatim import PostgreSQLVerbatim, Verbatim
 from rowlock.store.driver import fast_path
 from rowlock.store.types import (
     HOLD_IS_KNOWN,
@@ -68,6 +69,7 @@ class Dialect(ABC):
     begin: ClassVar[str] = "BEGIN"
     time_zones: ClassVar[TimeZones] = PostgreSQLTimeZones()  # converts the times of users' tables
     time_columns: ClassVar[TimeColumns] = TimeColumns(time_zones)  # SQL for timestamp columns in users' tables
+    verbatim: ClassVar[Verbatim] = PostgreSQLVerbatim()
     before_colon: ClassVar[str]
     """The SQL for the text `{0}` up to its first colon, or for all of it if it has none."""
     due_hint: ClassVar[str] = ""

@@ -30,6 +30,8 @@ class CatalogHooks(ABC):
     online_ddl: ClassVar[OnlineDdl] = OnlineDdl()
     definitions: ClassVar[Ddl]
     has_schemas: ClassVar[bool] = True
+    references_lock_rows: ClassVar[bool] = True
+    """Whether a new reference to a row waits for that row's lock. In InnoDB, it locks only the referred index entry."""
 
     def test_schema(self, url: URL, schema: str | None) -> str | None:
         """Return the schema that the test kit uses instead of `schema`, in the test database at `url`."""

@@ -14,6 +14,8 @@ class ErrorsHooks(ABC):
 
     conflicts: ClassVar[frozenset[int | str]]
     lock_timeouts: ClassVar[frozenset[int | str]]
+    statement_timeouts: ClassVar[frozenset[int | str]] = frozenset()
+    """The server has cancelled a statement, because it took longer than a setting allows."""
     idle_timeouts: ClassVar[frozenset[int | str]] = frozenset()
     """The server has rolled back a silent session's transaction, before it read the statement that failed."""
     denials: ClassVar[frozenset[int | str]] = frozenset()

@@ -57,6 +57,8 @@ class TimeZones:
     """The storage for a type code in a cursor's description, unless it is `WALL_CLOCK`."""
     utc_default: ClassVar[str] = "CURRENT_TIMESTAMP"
     """A column default that gives the current time in UTC."""
+    drivers_drop_zones: ClassVar[bool] = False
+    """Whether drivers send an aware time without its zone, so that the server takes it for the session's local time."""
 
     # --- values ---------------------------------------------------------------------------------------------
 
@@ -267,6 +269,7 @@ class MySQLTimeZones(_ServerTimeZones):
     _backend = "mysql"
     _storages: ClassVar[Mapping[int, Storage]] = {7: Storage.INSTANT, 10: Storage.DATE}
     utc_default = "(utc_timestamp(6))"
+    drivers_drop_zones = True
     _utc = "+00:00"
     _read_zone = "SELECT @@time_zone"
     _set_zone = "SET time_zone = :zone"

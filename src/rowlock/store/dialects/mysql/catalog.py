@@ -38,6 +38,7 @@ class MySQLCatalog(CatalogHooks):
     online_ddl: ClassVar[OnlineDdl] = MySQLOnlineDdl()
     definitions: ClassVar[Ddl] = MySQLDdl()
     transactional_ddl: ClassVar[bool] = False
+    references_lock_rows: ClassVar[bool] = False
 
     def test_schema(self, url: URL, schema: str | None) -> str | None:
         # A MySQL schema is a separate database, which may have real jobs. So use the test database instead.

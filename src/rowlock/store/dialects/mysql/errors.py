@@ -16,6 +16,7 @@ class MySQLErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = server.CONFLICTS
     lock_timeouts: ClassVar[frozenset[int | str]] = server.LOCK_TIMEOUTS
+    statement_timeouts: ClassVar[frozenset[int | str]] = frozenset({1969, 3024})  # MariaDB's and MySQL's
     denials: ClassVar[frozenset[int | str]] = frozenset({1142, 1143})
     slow_login_codes: ClassVar[frozenset[object]] = frozenset({1159, 2006, 2013})  # after `connect_timeout`
     shortages: ClassVar[Mapping[int | str | None, str]] = {

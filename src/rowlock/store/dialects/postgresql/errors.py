@@ -25,6 +25,7 @@ class PostgreSQLErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = frozenset({"40001", "40P01"})
     lock_timeouts: ClassVar[frozenset[int | str]] = frozenset({"55P03"})
+    statement_timeouts: ClassVar[frozenset[int | str]] = frozenset({CANCELLED})
     denials: ClassVar[frozenset[int | str]] = frozenset({"42501"})
     idle_timeouts: ClassVar[frozenset[int | str]] = frozenset({"25P03"})
     shortages: ClassVar[Mapping[int | str | None, str]] = {

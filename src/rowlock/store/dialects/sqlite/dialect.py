@@ -20,6 +20,7 @@ from rowlock.store.dialects.sqlite.errors import SQLiteErrors
 from rowlock.store.dialects.sqlite.file import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
 from rowlock.store.dialects.time_zones import TimeZones
+from rowlock.store.dialects.verbatim import Verbatim
 from rowlock.store.driver import fast_path
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import (
@@ -48,6 +49,7 @@ class SQLite(Dialect):
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
     time_zones: ClassVar[TimeZones] = TimeZones()
     time_columns: ClassVar[TimeColumns] = SQLiteTimeColumns(time_zones)
+    verbatim: ClassVar[Verbatim] = Verbatim()
     index_hints: ClassVar[IndexHints] = IndexHints(by_id="NOT INDEXED", repeats=True)
 
     def __init__(self) -> None:

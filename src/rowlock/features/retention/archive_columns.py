@@ -1,0 +1,128 @@
+"""Decide how each column of a table gets into its archive unchanged.
+
+The columns come from the database, because a migration may have added one that the `Table` lacks. A value is copied
+verbatim if both columns have the same type. SQLAlchemy's types would round numbers, turn a month into 30 days, and
+confuse NULL with JSON's null. Other values pass through those types, and are compared after the copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy import Column
+from sqlalchemy.engine import Connection
+from sqlalchemy.types import TypeDecorator
+
+from rowlock.features.retention.failures import Unsweepable
+from rowlock.features.retention.tables import SweptTable
+from rowlock.store.dialects.time_zones import aware
+from rowlock.store.foreign_keys import name_of
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import as_str
+
+
+class LiveColumn(NamedTuple):
+    """A column as the database has it."""
+
+    name: str
+    type: str
+    dialect: str
+    """The kind of database, in which `type` has its meaning."""
+    is_generated: bool
+
+
+class ColumnCopy(NamedTuple):
+    """A column and its counterpart in the archive, each as the database has it and as its `Table` describes it."""
+
+    live_source: LiveColumn
+    live_target: LiveColumn
+    source: Column[Any] | None
+    target: Column[Any] | None
+
+    @property
+    def is_verbatim(self) -> bool:
+        """Whether a stored value means the same in both columns."""
+        source, target = self.live_source, self.live_target
+        if (source.dialect, source.type) != (target.dialect, target.type):
+            return False
+        if self.source is None or self.target is None:
+            return True
+        kinds = {type(self.source.type), type(self.target.type)}
+        return len(kinds) == 1 or not any(issubclass(kind, TypeDecorator) for kind in kinds)
+
+    @property
+    def is_json(self) -> bool:
+        """Whether both columns hold JSON, which every database takes as text."""
+        return all(each is not None and isinstance(each.type, sa.JSON) for each in (self.source, self.target))
+
+    @property
+    def is_converted(self) -> bool:
+        """Whether values pass through the described types."""
+        return not (self.is_verbatim or self.is_json)
+
+
+def live_columns(conn: Connection, db: SqlContext, table: sa.Table) -> list[LiveColumn]:
+    """Return a user's table's columns. A missing table has none."""
+    rows = db.dialect.catalog.columns_of(conn, *name_of(conn, table))
+    return [
+        LiveColumn(as_str(row.column_name), as_str(row.column_type), db.dialect.name, bool(row.is_generated))
+        for row in rows
+    ]
+
+
+def plan_copies(subject: SweptTable, sources: Sequence[LiveColumn], targets: Sequence[LiveColumn]) -> list[ColumnCopy]:
+    """Return a copy for each column of the table. Raises `Unsweepable` if the archive lacks one."""
+    assert subject.archive is not None
+    archive = subject.archive.table
+    if not targets:
+        raise Unsweepable(f"its archive {archive.fullname!r} doesn't exist, or the database user has no right to it")
+    copies: list[ColumnCopy] = []
+    for source in sources:
+        target = _named(source.name, targets)
+        if target is None and not source.is_generated:
+            raise Unsweepable(
+                f"its archive {archive.fullname!r} has no column {source.name!r}, so those values would be lost. Add "
+                "that column"
+            )
+        if target is not None and not target.is_generated:
+            described = _named(source.name, subject.table.c), _named(target.name, archive.c)
+            copies.append(ColumnCopy(source, target, *described))
+    return copies
+
+
+class _Named(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+N = TypeVar("N", bound=_Named)
+
+
+def _named(name: str, columns: Iterable[N]) -> N | None:
+    """Return the column with this name. MySQL and SQLite ignore its case."""
+    alike = [column for column in columns if column.name.lower() == name.lower()]
+    return min(alike, key=lambda column: column.name != name, default=None)
+
+
+def is_unchanged(value: Any, copy: Any) -> bool:
+    """Return whether a converted value has survived, and wasn't rounded or cut off.
+
+    A change of its kind is intended, such as from a UUID to a string.
+    """
+    if aware(value) or aware(copy):
+        return aware(value) == aware(copy)
+    if all(isinstance(each, int | float | Decimal) for each in (value, copy)):
+        return _digits(value) == _digits(copy)
+    if type(value) is type(copy) and isinstance(value, str | bytes | date | time | timedelta):
+        return value == copy
+    return (value is None) == (copy is None)
+
+
+def _digits(number: float | Decimal) -> Decimal | None:
+    """Return a number as it is printed, so that the float 0.1 equals the decimal 0.1. NaN becomes None."""
+    printed = Decimal(str(number) if isinstance(number, float) else number)
+    return None if printed.is_nan() else printed

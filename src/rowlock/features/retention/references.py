@@ -1,0 +1,160 @@
+"""Decide which foreign keys keep a table's rows.
+
+The rule: a row stays while another row refers to it. Only a table without an archive lets a key's ON DELETE action run,
+and only if that action can't reach a table with a rule of its own. Otherwise a cascade would delete rows early, or
+without their copy in an archive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import ColumnElement
+from sqlalchemy.engine import Connection
+
+from rowlock.features.retention.failures import Unsweepable
+from rowlock.model.helpers.django_models import model_of
+from rowlock.store import foreign_keys
+from rowlock.store.connections.database import Database
+from rowlock.store.foreign_keys import ForeignKey, OnDelete, TableName
+from rowlock.store.orm import Orm
+
+Path = tuple[ForeignKey, ...]
+"""A key that refers to the swept table, and the keys that its cascade leads to, one after the other."""
+
+
+class Keeper(NamedTuple):
+    """A table whose rows keep rows of the swept table, with the condition that a row is kept."""
+
+    table: TableName
+    keeps: ColumnElement[bool]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class References:
+    """What the foreign keys to a table mean for a sweep."""
+
+    keepers: tuple[Keeper, ...] = ()
+    reached: tuple[TableName, ...] = ()
+    """The tables in which ON DELETE actions delete or change rows."""
+    referred_columns: tuple[tuple[str, ...], ...] = ()
+    """The columns that the keepers refer to directly, for each distinct key."""
+
+    def __bool__(self) -> bool:
+        return bool(self.keepers or self.reached)
+
+
+def read_references(
+    conn: Connection, db: Database, table: sa.Table, protected: Collection[TableName], *, has_archive: bool
+) -> References:
+    """Apply the rule to the keys that the server reports now. No action may reach a `protected` table.
+
+    Raises `Unsweepable` for a model whose rows can't be deleted by that rule.
+    """
+    name = foreign_keys.name_of(conn, table)
+    graph = _Graph(conn, db, _orm_of(db, table))
+    keeping: list[ForeignKey] = []
+    allowed: list[Path] = []
+    for key in graph.keys_to(name, None):
+        paths = graph.paths_from(key)
+        harmed = _first_harmed(paths, protected)
+        if not has_archive and key.on_delete is not OnDelete.REFUSE and harmed is None:
+            allowed += paths
+        elif key.columns:
+            keeping.append(key)
+        else:
+            raise Unsweepable(
+                f"deleting its rows would delete or change rows of {str(harmed)!r}, which has a rule of its own, "
+                "through a generic relation or a parent model. Remove one of the two lifecycles"
+            )
+    keeping_paths = [*((key,) for key in keeping), *_blocking(allowed, name)]
+    return References(
+        keepers=tuple(Keeper(path[-1].table, _is_referred_to(path)) for path in keeping_paths),
+        reached=tuple(dict.fromkeys(path[-1].table for path in allowed if path[-1].on_delete is not OnDelete.REFUSE)),
+        referred_columns=tuple(dict.fromkeys(key.referred_columns for key in keeping)),
+    )
+
+
+def _orm_of(db: Database, table: sa.Table) -> Orm | None:
+    """Return the ORM that deletes the table's rows, or None for a plain DELETE. Raises `Unsweepable`."""
+    model = model_of(table)
+    if model is None:
+        return None
+    if db.orm is None:
+        raise Unsweepable("only Django can delete a model's rows. Declare the lifecycle on rowlock.django.app")
+    if why := db.orm.refusal(model):
+        raise Unsweepable(why)
+    return db.orm
+
+
+class _Graph:
+    """The foreign keys between tables. It asks the server once for each table."""
+
+    def __init__(self, conn: Connection, db: Database, orm: Orm | None) -> None:
+        self._conn = conn
+        self._db = db
+        self._orm = orm
+        self._of_server: dict[TableName, list[ForeignKey]] = {}
+
+    def keys_to(self, table: TableName, reached_by: ForeignKey | None) -> list[ForeignKey]:
+        """Return the keys to a table. The ORM acts before the server, so its action replaces the server's."""
+        if table not in self._of_server:
+            self._of_server[table] = foreign_keys.keys_to(self._conn, self._db, table)
+        of_orm = self._orm.keys_to(table, reached_by) if self._orm else []
+        others = [key for key in self._of_server[table] if not any(_is_same_key(key, each) for each in of_orm)]
+        return of_orm + others
+
+    def paths_from(self, first: ForeignKey) -> list[Path]:
+        """Return a path to each key that a deletion can meet, beginning with this one."""
+        paths: list[Path] = [(first,)]
+        seen = {first}
+        for path in paths:
+            last = path[-1]
+            further = self.keys_to(last.table, last) if last.on_delete is OnDelete.CASCADE else []
+            paths += [(*path, key) for key in further if key not in seen]
+            seen.update(further)
+        return paths
+
+
+def _is_same_key(one: ForeignKey, other: ForeignKey) -> bool:
+    return one.columns == other.columns and one.table.may_be(other.table)
+
+
+def _first_harmed(paths: Iterable[Path], protected: Collection[TableName]) -> TableName | None:
+    """Return a protected table that an action reaches, or one whose action is unknown."""
+    for *_, key in paths:
+        is_protected = any(key.table.may_be(each) for each in protected)
+        if key.on_delete is OnDelete.UNKNOWN or (is_protected and key.on_delete is not OnDelete.REFUSE):
+            return key.table
+    return None
+
+
+def _blocking(allowed: Collection[Path], swept: TableName) -> list[Path]:
+    """Return the paths on which a cascade would fail, because a further row refers to one that it deletes.
+
+    The server would keep such a row, too, but only after a guard has cleaned up for it. If the deletion may remove the
+    further row as well, only the server can tell.
+    """
+    emptied = [swept, *(path[-1].table for path in allowed if path[-1].on_delete is OnDelete.CASCADE)]
+    refusing = [path for path in allowed if path[-1].on_delete is OnDelete.REFUSE and all(key.columns for key in path)]
+    return [path for path in refusing if not any(path[-1].table.may_be(each) for each in emptied)]
+
+
+def _is_referred_to(path: Path) -> ColumnElement[bool]:
+    """Return the condition that a chain of rows along this path refers to a row.
+
+    The subquery isn't correlated. So a key without an index costs one scan for a whole chunk, not one for each row.
+    """
+    key = path[0]
+    names = {*key.columns, *key.referred_columns}
+    child = sa.table(key.table.name, *map(sa.column, names), schema=key.table.schema).alias()
+    referring = sa.select(*(child.c[name] for name in key.columns))
+    if path[1:]:
+        referring = referring.where(_is_referred_to(path[1:]))
+    elif key.is_to_itself:  # a row doesn't keep itself
+        pairs = zip(key.columns, key.referred_columns, strict=True)
+        referring = referring.where(sa.or_(*(child.c[one].is_distinct_from(child.c[other]) for one, other in pairs)))
+    return sa.tuple_(*map(sa.column, key.referred_columns)).in_(referring)

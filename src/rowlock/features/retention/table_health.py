@@ -1,0 +1,49 @@
+"""What sweeps remember about each table, so that `status` can report that its retention has stopped.
+
+Any process may sweep, and any other may ask. So this is stored with the sweep's lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from typing import Annotated
+
+import msgspec
+
+MANY_ROWS = 100
+"""References that keep fewer expired rows than this are normal."""
+QUIET_FOR = timedelta(days=7)
+"""More are normal, too, if a sweep has deleted some row of the table within this time."""
+
+_Instant = Annotated[datetime, msgspec.Meta(tz=True)]
+
+
+class TableHealth(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of the latest sweeps of one table."""
+
+    deleted_at: _Instant | None = None
+    """When a sweep last deleted a row."""
+    problem: str | None = None
+    """Why expired rows stay, as a sentence."""
+    needs_attention: bool = False
+    """False if the problem may pass by itself, and the sweep before had none."""
+    given_up_at: _Instant | None = None
+    """When the latest sweep skipped the rest of the table."""
+
+    def has_deleted_lately(self, now: datetime) -> bool:
+        """Return whether retention still deletes rows of this table."""
+        return self.deleted_at is not None and now - self.deleted_at < QUIET_FOR
+
+
+def encode(tables: Mapping[str, TableHealth]) -> str | None:
+    """Return the text to store for the tables, which are named by the keys."""
+    return msgspec.json.encode(tables).decode() if tables else None
+
+
+def decode(stored: str | None) -> Mapping[str, TableHealth]:
+    """Return the stored tables, or none if the text is invalid. The next sweep then replaces it."""
+    try:
+        return msgspec.json.decode(stored or "{}", type=dict[str, TableHealth])
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+        return {}

@@ -1,0 +1,29 @@
+"""What only a web framework's ORM can do with the tables of its models. Django implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from rowlock.store.dialects.time_columns import Key
+from rowlock.store.foreign_keys import ForeignKey, TableName
+
+
+class Orm(Protocol):
+    """The ORM of one database."""
+
+    def refusal(self, model: Any) -> str | None:
+        """Return why the model's rows aren't in this database, or None if they are."""
+        ...
+
+    def keys_to(self, table: TableName, reached_by: ForeignKey | None) -> list[ForeignKey]:
+        """Return the relations on which the ORM itself acts when it deletes a row, each with its action.
+
+        A relation that is no foreign key, such as a generic one, has no `columns`. `reached_by` is the relation whose
+        cascade has led to this table.
+        """
+        ...
+
+    def delete(self, model: Any, keys: Sequence[Key]) -> int:
+        """Delete rows with the ORM's cascades and signals, inside `Database.run_with_orm`. Return how many."""
+        ...
