@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,9 @@ from rowlock.errors import DeclarationError
 from rowlock.features.retention import archive as moving
 from rowlock.features.retention import scan
 from rowlock.testing import TestApp
+from support import random_schemas
 from support.databases import Database, SQLite
-from support.rows import NOW, count, insert, stamp, values
+from support.rows import NOW, count, insert, stamp, sweep_once, values
 from support.zones import engine_in
 
 DAY = timedelta(days=1)
@@ -317,3 +319,111 @@ def test_the_report_counts_the_last_rows_of_a_table_that_was_given_up(
     report = t.sweep()
     assert values(source, live.c.id) == [3, 4, 5, 6, 7, 8]
     assert (report.swept, report.skipped) == (2, 3)
+
+
+# --- every column, unchanged ------------------------------------------------------------------------------------------
+
+
+def add_column(engine: sa.Engine, made: sa.Table) -> None:
+    with engine.begin() as conn:
+        conn.exec_driver_sql(f"ALTER TABLE {made.name} ADD vat_id varchar(20)")
+        conn.exec_driver_sql(f"UPDATE {made.name} SET vat_id = 'DE1'")
+
+
+def vat_ids(engine: sa.Engine, made: sa.Table) -> list[str]:
+    with engine.connect() as conn:
+        return list(conn.exec_driver_sql(f"SELECT vat_id FROM {made.name}").scalars())
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("case", ["one database"], indirect=True)
+def test_rows_stay_until_the_archive_has_a_column_that_a_migration_added(case: Case) -> None:
+    # contract: N7
+    t, engine, _ = case
+    live, old = filled(case, [31 * DAY])
+    add_column(engine, live)
+    [error] = t.sweep().errors
+    assert "'vat_id'" in error
+    assert vat_ids(engine, live) == ["DE1"]
+    add_column(engine, old)
+    assert t.sweep().errors == ()
+    assert (vat_ids(engine, live), vat_ids(engine, old)) == ([], ["DE1"])
+
+
+@pytest.mark.parametrize("case", ["two databases"], indirect=True)
+def test_an_undescribed_column_is_not_lost_on_the_way_to_another_database(case: Case) -> None:
+    # contract: N7
+    t, source, target = case
+    live, old = filled(case, [31 * DAY])
+    add_column(source, live)
+    add_column(target, old)
+    [error] = t.sweep().errors
+    assert "'vat_id'" in error
+    assert (vat_ids(source, live), vat_ids(target, old)) == (["DE1"], [])
+
+
+@pytest.mark.sql
+@pytest.mark.usefixtures("migrated_database")
+@pytest.mark.parametrize("way", ["with a default of Python", "by the server", "to another database"])
+def test_values_that_python_would_change_are_archived_as_they_are(engine: sa.Engine, way: str) -> None:
+    # contract: N7
+    kinds = random_schemas.data_types(engine.name) | {"single": ("float4", ["1234.5677"])}
+    columns = ", ".join(f"{name} {kind}" for name, (kind, _) in kinds.items())
+    with engine.begin() as conn:
+        for name, more in (("deed", ""), ("old_deed", ", note varchar(5)")):
+            conn.exec_driver_sql(
+                f"CREATE TABLE {name} (id int PRIMARY KEY, created_at timestamp NULL, {columns}{more})"
+            )
+        for number in range(4):
+            row = ", ".join([*samples, *["NULL"] * 3][number] for _, samples in kinds.values())
+            conn.exec_driver_sql(f"INSERT INTO deed VALUES ({number}, '2020-01-01 00:00:00', {row})")
+        before = random_schemas.as_text(conn, "deed", kinds)
+    note = [sa.Column("note", sa.String(5), default="old")] * (way == "with a default of Python")
+    live = sa.Table("deed", sa.MetaData(), autoload_with=engine)
+    old = sa.Table("old_deed", sa.MetaData(), *note, autoload_with=engine)
+    is_elsewhere = way == "to another database"
+    if is_elsewhere and engine.name == "sqlite":
+        pytest.skip("two connections to one file would wait for each other")
+    app = App(databases={"default": engine, "old": engine})
+    app.lifecycle(live, Lifecycle("audit", archive=Archive(old, "30d", database="old" if is_elsewhere else None)))
+    with closing(app):
+        assert sweep_once(app).errors == ()
+    with engine.connect() as conn:
+        assert random_schemas.as_text(conn, "old_deed", kinds) == before
+    assert set(values(engine, old.c.note)) == {"old" if note else None}
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("case", ["two databases"], indirect=True)
+def test_json_null_and_null_stay_apart_in_another_kind_of_database(case: Case) -> None:
+    # contract: N7
+    t, source, target = case
+    live, old = (table(name, sa.Column("extra", sa.JSON)) for name in ("deed", "old_deed"))
+    live.create(source)
+    old.create(target)
+    for number, extra in enumerate((sa.null(), sa.JSON.NULL, {"a": "ä"}), 1):
+        with source.begin() as conn:
+            conn.execute(live.insert().values(id=number, extra=extra, created_at=stamp(source, 40 * DAY, live.c.id)))
+    t.app.lifecycle(live, Lifecycle("audit", archive=Archive(old, "30d", database="old")))
+    assert t.sweep().errors == ()
+    with target.connect() as conn:
+        found = conn.execute(sa.select(old.c.extra.is_(None), old.c.extra).order_by(old.c.id))
+        assert [tuple(row) for row in found] == [(True, None), (False, None), (False, {"a": "ä"})]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="N7: SQLite's columns have no precision")
+@pytest.mark.parametrize("case", ["one database"], indirect=True)
+@pytest.mark.sql
+def test_a_row_stays_if_the_archive_would_round_it(case: Case) -> None:
+    # contract: N7
+    t, engine, _ = case
+    live = table("deed", sa.Column("rate", sa.Numeric(9, 4)))
+    old = table("old_deed", sa.Column("rate", sa.Numeric(12, 2)))
+    live.create(engine)
+    old.create(engine)
+    at = stamp(engine, 40 * DAY, live.c.created_at)
+    insert(engine, live, [{"id": 1, "rate": "1.25", "created_at": at}, {"id": 2, "rate": "1.2501", "created_at": at}])
+    t.app.lifecycle(live, Lifecycle("audit", archive=Archive(old, "30d")))
+    [error] = t.sweep().errors
+    assert "'rate'" in error
+    assert (values(engine, live.c.id), values(engine, old.c.id)) == ([2], [1])

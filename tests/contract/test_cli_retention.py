@@ -126,4 +126,23 @@ def test_a_table_that_cannot_be_read_is_reported(cli: Cli, tmp_path: Path, datab
     assert cli("migrate", "mailing:app").code == 0
     shown = cli("retention", "mailing:app", "--dry-run")
     assert shown.code == 0
-    assert "table 'message': it can't be read" in shown.err
+    assert "table 'message': it can't be swept, because a table or a column doesn't exist" in shown.err
+
+
+def test_a_dry_run_names_the_tables_that_keep_rows_or_lose_them(
+    cli: Cli, tmp_path: Path, database_url: str, engine: sa.Engine
+) -> None:
+    # contract: N8, N13
+    program(tmp_path, database_url)
+    assert cli("migrate", "mailing:app").code == 0
+    fill(engine)
+    with engine.begin() as conn:
+        for name, action in (("reply", "NO ACTION"), ("tag", "CASCADE")):
+            key = f"FOREIGN KEY (message) REFERENCES message (id) ON DELETE {action}"
+            conn.exec_driver_sql(f"CREATE TABLE {name} (message integer, {key})")
+        conn.exec_driver_sql("INSERT INTO reply VALUES (1), (3)")
+    planned = cli("retention", "mailing:app", "--dry-run", "--json").json["tables"][-1]
+    assert [planned[key] for key in ("due", "referenced", "kept_by", "cascades_to")] == [1, 1, ["reply"], ["tag"]]
+    notes = cli("retention", "mailing:app", "--dry-run").err
+    assert "a row of reply refers to it" in notes
+    assert "deletes or changes rows of tag" in notes

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, State
 from rowlock.features.installed import FEATURES
-from rowlock.features.retention import sql, sweep
+from rowlock.features.retention import pace, sql, sweep
 from rowlock.features.retention.registry import SWEPT_STATES, own_tables
 from rowlock.store import failed_attempts, schema
 from rowlock.testing import TestApp
@@ -172,7 +172,7 @@ def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGro
 def test_no_row_is_left_at_the_edge_of_a_page_or_a_batch(case: TestApp, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: N3
     monkeypatch.setattr(sweep, "find_due", partial(sql.find_due, limit=4))
-    monkeypatch.setattr(sweep, "MIN_CHUNK", 3)
+    monkeypatch.setattr(pace, "MIN_CHUNK", 3)
     monkeypatch.setattr(sweep.Pace, "next_chunk", lambda *_: 3)
     for days in (8, 9, 9, 9, 9, 9, 9, 10, 8, 8):
         add(case, "succeeded", age=days * DAY, ended=DAY)

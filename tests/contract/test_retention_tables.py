@@ -387,34 +387,6 @@ def test_a_guard_is_declared_for_a_declared_table_and_is_sync(case: TestApp) -> 
 # --- failures ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_referenced_row_is_kept_and_blocks_no_other(case: TestApp, engine: sa.Engine) -> None:
-    # contract: N3, N8
-    made = plain()
-    child = sa.Table(
-        "child",
-        made.metadata,
-        sa.Column("id", sa.Integer, primary_key=True),
-        sa.Column("message", sa.ForeignKey("message.id")),
-    )
-    made.metadata.create_all(engine)
-    rows_of_ages(engine, made, *(20 * DAY - n * MS for n in range(600)))
-    insert(engine, child, [{"id": 1, "message": 77}, {"id": 2, "message": 78}, {"id": 3, "message": 599}])
-    case.app.lifecycle(made, WEEK)
-    if engine.dialect.name == "sqlite":
-        trigger = (
-            "CREATE TRIGGER referred BEFORE DELETE ON message WHEN EXISTS (SELECT 1 FROM child WHERE message = old.id)"
-            " BEGIN SELECT RAISE(ABORT, 'secret text'); END"
-        )
-        with engine.begin() as conn:
-            conn.exec_driver_sql(trigger)
-    report = case.sweep()
-    assert (report.swept, report.skipped, report.finished) == (597, 3, True)
-    assert values(engine, made.c.id) == [77, 78, 599]
-    assert len(report.errors) == 1
-    assert "3 times" in report.errors[0]
-    assert "secret" not in report.errors[0]
-
-
 @pytest.mark.rest
 def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3: SQLite asks for them in each connection, and only if it is told to

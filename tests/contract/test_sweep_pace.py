@@ -31,7 +31,6 @@ class Simulation:
         self.now = 0.0
         self.pauses: list[float] = []
         self.chunks: list[int] = []
-        self._monkeypatch = monkeypatch
         self.table = self._create(engine, "message")
         self.archive = self._create(engine, "old_message")
         insert(engine, self.table, [{"id": n + 1, "created_at": datetime(2020, 1, 1, tzinfo=UTC)} for n in range(ROWS)])
@@ -49,17 +48,20 @@ class Simulation:
         self.pauses.append(max(0, seconds))
         self.now += self.pauses[-1]
 
-    def sweep(self, transaction_s: float, *, claims: int = 0, how: str = "remove") -> Any:
-        """Sweep once. The worker claims `claims` jobs during each transaction."""
+    def sweep(self, transaction_s: float, *, claims: int = 0, how: str = "remove", row_s: float = 0.0) -> Any:
+        """Sweep once. The worker claims `claims` jobs during each transaction, and each row adds `row_s` to it."""
         if how == "move":
             self.app.lifecycle(self.table, Lifecycle("audit", archive=Archive(self.archive, after="7d", keep="99y")))
         else:
             self.app.lifecycle(self.table, Lifecycle("transient", retention=Retention("7d")))
+        return self.sweep_declared(transaction_s, claims=claims, how=how, row_s=row_s)
+
+    def sweep_declared(self, transaction_s: float = 0.0, *, claims: int = 0, how: str = "remove", row_s: float) -> Any:
         resources: Any = SimpleNamespace(health=Health(), events=Events(self.app._hooks), stalls=None, tally=Tally())
         delete = getattr(sweep, how)
 
         def timed(*args: Any) -> Any:
-            self.now += transaction_s
+            self.now += transaction_s + row_s * len(args[4])
             self.chunks.append(len(args[4]))
             resources.tally.series("default", "ping", "default").claimed += claims
             return delete(*args)
@@ -70,8 +72,9 @@ class Simulation:
             finally:
                 await self.app.aclose()
 
-        self._monkeypatch.setattr(sweep, how, timed)
-        return asyncio.run(once())
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sweep, how, timed)
+            return asyncio.run(once())
 
 
 @pytest.fixture
@@ -151,3 +154,33 @@ def test_transactions_stop_growing_and_shrink_again() -> None:  # contract: N3
     assert [timer.next_chunk(800, took_s, 900) for took_s in (0.1, 0.4, 0.6)] == [900, 800, 400]
     timer.count_deletion(30)
     assert timer.next_chunk(800, 0.1, 900) == 400
+
+
+@pytest.fixture
+def referred(simulation: Simulation, engine: sa.Engine) -> Simulation:
+    with engine.begin() as conn:
+        conn.exec_driver_sql("CREATE TABLE click (m int, FOREIGN KEY (m) REFERENCES message (id) ON DELETE CASCADE)")
+    return simulation
+
+
+def test_rows_that_are_slow_to_delete_get_short_transactions(referred: Simulation) -> None:  # contract: N3
+    assert referred.sweep(0.001, row_s=0.1).swept > 100  # as if the foreign key had no index
+    assert referred.chunks[:4] == [1, 2, 4, 4]
+    assert max(referred.chunks) == 4
+
+
+@pytest.mark.parametrize("transaction_s", [1, 0.001])
+def test_a_slow_network_does_not_keep_transactions_small(referred: Simulation, transaction_s: float) -> None:
+    # contract: N3
+    assert referred.sweep(transaction_s).swept == ROWS
+    assert referred.chunks[:9] == [1, 2, 4, 8, 16, 32, 64, 100, 100]
+
+
+def test_a_slow_table_does_not_keep_the_next_from_its_turn(simulation: Simulation, engine: sa.Engine) -> None:
+    # contract: N3
+    later = simulation.archive
+    insert(engine, later, [{"id": 1, "created_at": datetime(2020, 1, 1, tzinfo=UTC)}])
+    simulation.app.lifecycle(simulation.table, Lifecycle("transient", retention=Retention("7d")))
+    simulation.app.lifecycle(later, Lifecycle("transient", retention=Retention("7d")))
+    swept = [{each.table for each in simulation.sweep_declared(row_s=1).tables if each.swept} for _ in range(2)]
+    assert swept == [{"message"}, {"old_message", "message"}]

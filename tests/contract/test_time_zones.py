@@ -374,7 +374,8 @@ def test_no_kind_of_column_is_swept_early(
     margins: dict[str, timedelta] = {}
     for name, kind in KINDS.items():
         is_behind = zone == WEST and dialect != "sqlite" and (kind.real is ZONELESS or name == "iso_text")
-        margins[name] = 8 * HOUR * is_behind
+        is_ahead = zone == EAST and dialect in ("mariadb", "mysql") and kind.real is ZONED
+        margins[name] = 8 * HOUR * is_behind + HOUR * is_ahead
         cutoff = WINTER - HOUR - margins[name]
         tables.append(log_table(utc, name, kind, cutoff, cutoff + MINUTE))
         app.lifecycle(tables[-1], FOR_AN_HOUR)
@@ -420,6 +421,34 @@ def test_an_archive_in_another_database_has_its_sources_margin(utc: sa.Connectio
         assert case.sweep().errors == ()
         with case.engine("telemetry").connect() as conn:
             assert ids(conn, old) == [2]
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="N12: only their drivers drop the zone of an aware time")
+def test_a_timestamp_in_utc_does_not_expire_early_in_the_east(app_factory: Factory, utc: sa.Connection) -> None:
+    # contract: N12
+    app = app_factory()
+    table = log_table(utc, "login", KINDS["zoned"])
+    eastern = engine_in(EAST, utc.engine.url)
+    with eastern.begin() as conn:
+        conn.execute(table.insert(), [{"id": 1, "created_at": WINTER - HOUR}, {"id": 2, "created_at": WINTER - MINUTE}])
+    app.lifecycle(table, FOR_AN_HOUR)
+    with TestApp(app, engine=eastern, now=WINTER) as case:
+        case.sweep()
+    assert ids(utc, table) == [2]
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="N12: only they have zero dates")
+def test_a_zero_date_never_expires(app_factory: Factory, utc: sa.Connection) -> None:
+    # contract: N12
+    app = app_factory()
+    tables = [log_table(utc, name, KINDS[name], WINTER - DAY) for name in ("zoneless", "zoned")]
+    utc.exec_driver_sql("SET sql_mode = ''")
+    for table in tables:
+        utc.exec_driver_sql(f"INSERT INTO {table.name} VALUES (2, '0000-00-00')")
+        app.lifecycle(table, FOR_AN_HOUR)
+    with TestApp(app, engine=utc.engine, now=WINTER) as case:
+        assert case.sweep().errors == ()
+    assert [ids(utc, table) for table in tables] == [[2], [2]]
 
 
 class WestCoastTime(Unchanged):
@@ -511,7 +540,7 @@ def test_a_sweep_logs_in_once_and_a_failure_keeps_only_zoneless_rows(
 ) -> None:
     # contract: N12
     app = app_factory()
-    kinds = ("zoneless", "unchanged", "zoned")
+    kinds = ("zoneless", "unchanged", "zoned" if utc.dialect.name == "postgresql" else "unix_time")
     tables = [log_table(utc, name, KINDS[name], WINTER - DAY) for name in kinds]
     for hours, table in enumerate(tables, 1):
         app.lifecycle(table, Lifecycle("transient", ttl=Ttl("created_at", hours * HOUR)))

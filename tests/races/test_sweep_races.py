@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.retention import sql as sweep
 from rowlock.features.retention import sweep_lease
@@ -97,7 +98,14 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     keys = [(id_,) for id_ in ids]
 
     def all_of_them(db: Store, parts: list[list[Any]]) -> int:
-        return sum(remove(db, part, taken)() for part in parts)
+        deleted = 0
+        for part in parts:
+            try:
+                deleted += remove(db, part, taken)()
+            except DBAPIError as error:  # MySQL's DELETE also locks neighbours, and a sweep repeats it after a deadlock
+                if not db.dialect.errors.is_conflict(error):
+                    raise
+        return deleted
 
     parts = [keys[start : start + 50] for start in range(0, 600, 50)]
     one = in_background(lambda: all_of_them(table.db, parts))
@@ -113,7 +121,7 @@ def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)
     mine = sweep_lease_of(table)
-    table.db.run(sweep_lease.release, mine, timedelta(0), {})
+    table.db.run(sweep_lease.release, mine, timedelta(0))
     assert table.another().run(sweep_lease.take, "two", EVERY, early=True) is not None
     with pytest.raises(sweep_lease.SweepLeaseLost):
         remove(table.db, [(id_,) for id_ in ids], mine)()

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import sqlalchemy as sa
+
+from rowlock import App
+from rowlock.features.retention.reports import SweepReport
+from rowlock.features.retention.sweeper import Sweeper
+from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.health import Health
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 NOW = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -42,3 +50,20 @@ def values(engine: sa.Engine, column: sa.Column[Any]) -> list[Any]:
 def count(engine: sa.Engine, table: sa.Table) -> int:
     with engine.connect() as conn:
         return conn.execute(sa.select(sa.func.count()).select_from(table)).scalar_one()
+
+
+def sweep_once(app: App) -> SweepReport:
+    """Sweep the default database as a worker does, on its connections and threads, but without pauses."""
+    events = Events(app._hooks)
+    db = app.databases["default"]
+    sweeper = Sweeper(app, db, ServiceHealth(Outage(db, events), Health().beat("sweeper")), events, paced=False)
+
+    async def once() -> SweepReport | None:
+        try:
+            return await sweeper.sweep()
+        finally:
+            await app.aclose()
+
+    report = asyncio.run(once())
+    assert report is not None
+    return report

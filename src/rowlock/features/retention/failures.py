@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
 from rowlock.model.messages.error_text import error_class
 from rowlock.store.sql_context import SqlContext
@@ -55,7 +55,7 @@ def describe(db: SqlContext, error: BaseException) -> str:
     if is_statement_timeout(db, root):
         return "a statement timed out. Add indexes on its time column, and on the foreign keys that refer to it"
     errors = db.dialect.errors
-    if isinstance(root, DBAPIError) and errors.is_missing_object(root):
+    if isinstance(root, NoSuchTableError) or (isinstance(root, DBAPIError) and errors.is_missing_object(root)):
         return f"a table or a column doesn't exist ({_classes(root)})"
     if isinstance(root, DBAPIError) and errors.code(root) in errors.denials:
         return (

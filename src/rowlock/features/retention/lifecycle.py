@@ -73,6 +73,8 @@ class Ttl:
         **misplaced: Never,
     ) -> None:
         _refuse_misplaced("Ttl", misplaced)
+        if expire_after in (0, "0s", timedelta(0)):
+            raise DeclarationError('Ttl: expire_after is 0. To delete rows as soon as their time has passed, use "1s".')
         self.column: object = column
         self.expire_after = window(expire_after, what="Ttl: expire_after")
         self.only_when = _only_when(only_when, "Ttl")

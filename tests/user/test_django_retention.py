@@ -1,0 +1,220 @@
+"""Retention of Django's models (N15)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from support.databases import Database
+from support.django_site import Site, all_drivers
+
+pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
+
+SETTINGS = "INSTALLED_APPS += ['django.contrib.contenttypes', 'django.contrib.sessions']"
+MODELS = """
+import uuid
+from datetime import timedelta
+from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
+from django.contrib.contenttypes.models import ContentType
+from django.db import models
+from django.db.models.signals import pre_delete
+from django.utils import timezone
+from rowlock import App, Archive, Lifecycle, Retention, Ttl
+from rowlock.errors import DeclarationError, StartRefused
+from support.rows import sweep_once
+
+WEEK = Lifecycle("transient", retention=Retention("7d"))
+LONG_AGO = timezone.now() - timedelta(days=30)
+
+class Base(models.Model):
+    created_at = models.DateTimeField(default=LONG_AGO)
+    class Meta:
+        abstract = True
+        app_label = "shop"
+
+class Comment(Base):
+    content_type = models.ForeignKey(ContentType, models.CASCADE)
+    object_id = models.IntegerField()
+    about = GenericForeignKey()
+
+class Status(models.TextChoices):
+    SENT = "sent"
+    FAILED = "failed"
+
+class Label(Base): ...
+
+class Mail(Base):
+    status = models.CharField(max_length=9, default=Status.SENT, db_column="state")
+    labels = models.ManyToManyField(Label)
+    comments = GenericRelation(Comment)
+
+class Newsletter(Mail): ...
+
+class Delivery(Base):
+    id = models.UUIDField(primary_key=True, default=uuid.uuid4)
+    mail = models.ForeignKey(Mail, models.CASCADE)
+
+class Complaint(Base):
+    delivery = models.ForeignKey(Delivery, models.PROTECT)
+
+class Click(Base):
+    mail = models.ForeignKey(Mail, models.SET_NULL, null=True)
+
+class Share(Base):
+    pk = models.CompositePrimaryKey("mail_id", "user")
+    mail = models.ForeignKey(Mail, models.CASCADE, db_constraint=False)
+    user = models.CharField(max_length=9)
+
+with connection.schema_editor() as editor:
+    for model in (Comment, Label, Mail, Newsletter, Delivery, Complaint, Click, Share):
+        editor.create_model(model)
+
+def ids(model):
+    return sorted(model.objects.values_list("pk", flat=True))
+
+def raised(kind, function, *arguments):
+    try:
+        function(*arguments)
+    except kind as error:
+        return str(error)
+    raise AssertionError(f"no {kind.__name__}")
+"""
+
+
+def run(database: Database, tmp_path: Path, source: str, driver: str = "") -> None:
+    Site(tmp_path, database.url, driver, SETTINGS).run(MODELS + source, migrate=True)
+
+
+AS_DJANGO_DOES = """
+from django.contrib.sessions.models import Session
+from rowlock.features.retention import sweeper
+
+label = Label.objects.create()
+for id_ in range(1, 7):
+    mail = (Newsletter if id_ == 2 else Mail).objects.create(id=id_, status="failed" if id_ == 3 else "sent")
+    mail.labels.add(label)
+    mail.comments.create()
+    Click.objects.create(mail=mail)
+    delivery = Delivery.objects.create(mail=mail)
+    if id_ == 4:
+        Complaint.objects.create(delivery=delivery)
+Mail.objects.filter(id=5).update(created_at=timezone.now())
+for key, hours in (("expired", -2), ("valid", 2)):
+    Session.objects.create(session_key=key, expire_date=timezone.now() + timedelta(hours=hours))
+signals, guarded = [], []
+
+def on_delete(instance, **_):
+    if instance.id == 6:
+        raise ValueError("card 4111")
+    transaction.on_commit(lambda id_=instance.id: signals.append(id_))
+    tasks.echo.enqueue()
+
+pre_delete.connect(on_delete, sender=Mail)
+app.lifecycle(Mail, Lifecycle("transient", retention=Retention("7d", only_when={"status": Status.SENT})))
+app.lifecycle(Session, Lifecycle("transient", ttl=Ttl("expire_date", "1s")))
+app.retention_guard(Mail)(lambda rows: guarded.extend(row.id for row in rows) or rows)
+
+sweeper.FIRST_S = 0
+with app.worker_thread():
+    [problem] = wait_until(lambda: [each for each in app.status().problems if each.kind == "stopped_retention"], 100)
+assert "ValueError" in problem.advice and "4111" not in problem.advice, problem
+assert (ids(Mail), ids(Newsletter), ids(Session)) == ([3, 4, 5, 6], [], ["valid"])
+assert (sorted(signals), guarded, len(app.jobs.list().items)) == ([1, 2], [1, 2, 6], 2)
+assert [each.objects.count() for each in (Comment, Delivery, Mail.labels.through, Click)] == [4, 4, 4, 6]
+assert Click.objects.filter(mail=None).count() == 2
+"""
+
+
+@all_drivers
+@pytest.mark.sql
+def test_a_worker_deletes_rows_as_django_does(database: Database, driver: str, tmp_path: Path) -> None:
+    # contract: N15
+    run(database, tmp_path, AS_DJANGO_DOES, driver)
+
+
+OWN_RULES = """
+for id_ in range(1, 6):
+    Mail.objects.create(id=id_)
+Click.objects.create(mail_id=1)
+Delivery.objects.create(mail_id=2, created_at=timezone.now())
+Share.objects.create(mail_id=3, user="ann", created_at=timezone.now())
+Delivery.objects.create(mail_id=4)
+Share.objects.create(mail_id=4, user="bo")
+app.lifecycle(Mail, WEEK)
+app.lifecycle(Click, Lifecycle("record"))
+app.lifecycle(Delivery, WEEK)
+app.lifecycle(Share, WEEK)
+report = sweep_once(app)
+assert (report.swept, report.errors) == (4, ()), report
+assert (ids(Mail), ids(Share)) == ([1, 2, 3], [(3, "ann")])
+assert (Delivery.objects.get().mail_id, Click.objects.get().mail_id) == (2, 1)
+[planned] = [each for each in app.retention.plan(dry_run=True) if each.table == "shop_mail"]
+assert set(planned.kept_by) == {"shop_click", "shop_delivery", "shop_share"}, planned
+assert set(planned.cascades_to) == {"shop_comment", "shop_mail_labels", "shop_newsletter"}, planned
+
+app.lifecycle(Comment, Lifecycle("record"))  # no foreign key says which mails it keeps
+Mail.objects.create(id=6).comments.create()
+assert "'shop_comment'" in raised(StartRefused, app.run_burst)
+assert len(sweep_once(app).errors) == 1
+assert Comment.objects.count() == 1
+"""
+
+
+@pytest.mark.sql
+def test_djangos_cascades_spare_rows_with_a_rule_of_their_own(database: Database, tmp_path: Path) -> None:
+    # contract: N13, N15
+    run(database, tmp_path, OWN_RULES)
+
+
+REFUSALS = """
+class Draft(Mail):
+    class Meta:
+        proxy = True
+        app_label = "shop"
+
+assert "concrete model" in raised(DeclarationError, app.lifecycle, Draft, WEEK)
+assert "no column 'created_at'" in raised(DeclarationError, app.lifecycle, Newsletter, WEEK)
+assert "pre_delete" in raised(DeclarationError, app.lifecycle, Click, Lifecycle("audit", archive=Archive(Label, "1d")))
+
+plain = App(app.database.url)
+plain.lifecycle(Label, WEEK)
+assert "rowlock.django.app" in raised(StartRefused, plain.run_burst)
+
+class Router:
+    def db_for_write(self, model, **_):
+        return "other" if model is Label else None
+
+from django.test import override_settings
+app.lifecycle(Label, WEEK)
+with override_settings(DATABASE_ROUTERS=[Router()]):
+    assert "DATABASES['other']" in raised(StartRefused, app.run_burst)
+"""
+
+
+@pytest.mark.databases("sqlite", reason="N15: no statement decides this")
+def test_models_that_cannot_be_swept_are_refused(database: Database, tmp_path: Path) -> None:
+    # contract: N15
+    run(database, tmp_path, REFUSALS)
+
+
+HANGING_RECEIVER = """
+import threading
+from rowlock.features.retention import sweep
+
+sweep.TIMEOUT_S = 4.0
+answered = threading.Event()
+pre_delete.connect(lambda **_: answered.wait(), sender=Mail, weak=False)
+for model in (Mail, Label):
+    model.objects.create()
+    app.lifecycle(model, WEEK)
+[error] = sweep_once(app).errors
+assert "'shop_mail'" in error
+assert (Mail.objects.count(), Label.objects.count()) == (1, 0)
+"""
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="N15: on SQLite, its transaction has the write lock")
+def test_a_receiver_that_hangs_stops_only_its_table(database: Database, tmp_path: Path) -> None:
+    # contract: N14, N15
+    run(database, tmp_path, HANGING_RECEIVER)
