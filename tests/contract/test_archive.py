@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from rowlock import App, Archive, Lifecycle, Retention, Ttl
 from rowlock.errors import DeclarationError
 from rowlock.features.retention import archive as moving
 from rowlock.features.retention import scan
+from rowlock.features.retention.archive_columns import is_unchanged
 from rowlock.testing import TestApp
 from support import random_schemas
 from support.databases import Database, SQLite
@@ -427,3 +429,8 @@ def test_a_row_stays_if_the_archive_would_round_it(case: Case) -> None:
     [error] = t.sweep().errors
     assert "'rate'" in error
     assert (values(engine, live.c.id), values(engine, old.c.id)) == ([2], [1])
+
+
+def test_the_elements_of_an_array_are_compared() -> None:  # contract: N7
+    assert is_unchanged([Decimal("1.2500"), None], [1.25, None])
+    assert not is_unchanged([Decimal("1.2549")], [Decimal("1.25")])

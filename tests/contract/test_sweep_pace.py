@@ -184,3 +184,11 @@ def test_a_slow_table_does_not_keep_the_next_from_its_turn(simulation: Simulatio
     simulation.app.lifecycle(later, Lifecycle("transient", retention=Retention("7d")))
     swept = [{each.table for each in simulation.sweep_declared(row_s=1).tables if each.swept} for _ in range(2)]
     assert swept == [{"message"}, {"old_message", "message"}]
+
+
+def test_a_batch_of_slow_rows_ends_soon_after_the_sweeps_time(referred: Simulation, engine: sa.Engine) -> None:
+    # contract: N3
+    with engine.begin() as conn:
+        conn.exec_driver_sql("CREATE TABLE reply (m int, FOREIGN KEY (m) REFERENCES message (id))")
+    assert not referred.sweep(0.0, row_s=5).finished
+    assert referred.now < 60 + sweep.BATCH_S + 20

@@ -242,8 +242,12 @@ def batches_and_retention(s: Scene) -> None:
         sa.Table(name, metadata, sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", Instant))
         for name in ("deed", "old_deed")
     )
+    note, old_note = (table.to_metadata(metadata, name=f"{table.name}_note") for table in (deed, old))
+    old_note.append_column(sa.Column("source", sa.Integer, default=1))  # so the server can't copy by itself
     metadata.create_all(s.engine)
+    s.app.lifecycle(note, Lifecycle("audit", archive=Archive(old_note, after="30d")))
     with s.engine.begin() as conn:
+        conn.execute(note.insert().values(id=1, created_at=s.t.now))
         conn.execute(deed.insert(), [{"id": id, "created_at": s.t.now} for id in (1, 2)])
         conn.execute(old.insert().values(id=1, created_at=s.t.now))  # left by an interrupted move
     s.app.lifecycle(deed, Lifecycle("audit", archive=Archive(old, after="30d")))
@@ -251,8 +255,8 @@ def batches_and_retention(s: Scene) -> None:
     s.t.advance(days=40)
     with s.check.each_write():
         s.t.sweep()
-    left = [s.count(table) for table in ("rowlock_job", "rowlock_batch", "deed", "old_deed")]
-    assert left == [0, 0, 0, 2], left
+    left = [s.count(table) for table in ("rowlock_job", "rowlock_batch", "deed", "old_deed", "old_deed_note")]
+    assert left == [0, 0, 0, 2, 1], left
 
 
 @scenario

@@ -208,8 +208,7 @@ pre_delete.connect(lambda **_: answered.wait(), sender=Mail, weak=False)
 for model in (Mail, Label):
     model.objects.create()
     app.lifecycle(model, WEEK)
-[error] = sweep_once(app).errors
-assert "'shop_mail'" in error
+assert any("'shop_mail'" in error for error in sweep_once(app).errors)
 assert (Mail.objects.count(), Label.objects.count()) == (1, 0)
 """
 

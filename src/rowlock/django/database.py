@@ -15,7 +15,7 @@ from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import atomic
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
 from rowlock.django.connection import BorrowedConnection, django_errors
@@ -42,7 +42,7 @@ from rowlock.store.types import JOINED
 P = ParamSpec("P")
 T = TypeVar("T")
 RECEIVER_S = 60
-"""The server ends a transaction of `run_with_orm` if a signal's receiver hangs for this long."""
+"""The server ends a sweep's transaction if a signal's receiver hangs for this long."""
 
 
 class DjangoDatabase(Database):
@@ -58,7 +58,7 @@ class DjangoDatabase(Database):
     def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
         self.alias = alias
         self.vendor = vendor_of(self.wrapper)
-        self.orm = DjangoOrm(alias)
+        self.orm = DjangoOrm(alias, self._run_in_atomic)
         option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
         self.migrate_advice = f"run `manage.py migrate{option}`"
         self._has_own_url = url is not None
@@ -213,15 +213,12 @@ class DjangoDatabase(Database):
         cause: Any = error.__cause__ or error
         return cast("DBAPIError", DBAPIError.instance("BEGIN", None, cause, self.wrapper.Database.Error))
 
-    @override
-    def run_with_orm(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def _run_in_atomic(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             with self._joined_atomically() as conn, qualifying(conn, self):
                 conn.info[JOINED] = True
                 self._prepare_own_session(conn)
                 return function(conn, self, *args, **kwargs)
-        except django.db.IntegrityError as error:  # PROTECT and RESTRICT have no error of the driver
-            raise IntegrityError(None, None, error) from error
         except django.db.Error as error:
             raise self._as_sqlalchemy_error(error) from error
         finally:

@@ -25,7 +25,7 @@ class Vendor:
     server_run: str | None = None
     """A query whose row changes when the server restarts, or another takes its place. None without a server."""
     short_lock_waits: str | None = None
-    """A statement that makes a sweep's transaction wait at most a second for a row."""
+    """A statement that makes a sweep give way soon. Otherwise a deadlock could cost the application a request."""
     killed: int | str | None = None
     """The error code for a session that somebody has ended. A shutdown has it, too."""
 

@@ -5,7 +5,7 @@ Django runs `on_delete` in Python. Its foreign keys in the database have no acti
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from django.apps import apps
@@ -14,6 +14,7 @@ from django.db import models, router
 from rowlock.model.helpers.django_models import table_name
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.foreign_keys import ForeignKey, OnDelete, TableName
+from rowlock.store.orm import StillReferenced
 
 _LEFT_TO_THE_SERVER = ("DO_NOTHING", "DB_CASCADE", "DB_SET_NULL", "DB_SET_DEFAULT")
 """The values of `on_delete` for which Django does nothing. Django 6.1 has added the last three."""
@@ -22,8 +23,9 @@ _LEFT_TO_THE_SERVER = ("DO_NOTHING", "DB_CASCADE", "DB_SET_NULL", "DB_SET_DEFAUL
 class DjangoOrm:
     """The `Orm` of the Django database `alias`."""
 
-    def __init__(self, alias: str) -> None:
+    def __init__(self, alias: str, run: Callable[..., Any]) -> None:
         self._alias = alias
+        self.run = run
 
     def refusal(self, model: Any) -> str | None:
         """Return why the model's rows aren't in this database, or None if they are."""
@@ -42,7 +44,10 @@ class DjangoOrm:
     def delete(self, model: Any, keys: Sequence[Key]) -> int:
         """Delete rows with `on_delete` and signals. No manager is used, because it may hide rows or only mark them."""
         pks = list(keys) if model._meta.is_composite_pk else [key[0] for key in keys]
-        _, deleted = models.QuerySet[Any](model, using=self._alias).filter(pk__in=pks).delete()
+        try:
+            _, deleted = models.QuerySet[Any](model, using=self._alias).filter(pk__in=pks).delete()
+        except (models.ProtectedError, models.RestrictedError):
+            raise StillReferenced from None
         return deleted.get(model._meta.label, 0)
 
 

@@ -5,7 +5,7 @@ They come from the server. A `Table` often omits them, and never knows the table
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from itertools import groupby
@@ -37,6 +37,10 @@ class TableName(NamedTuple):
         """Return whether two names can mean the same table. A schema may be left out, and servers may ignore case."""
         schemas = {each.schema.lower() for each in (self, other) if each.schema is not None}
         return self.name.lower() == other.name.lower() and len(schemas) < 2
+
+    def is_in(self, tables: Iterable[TableName]) -> bool:
+        """Return whether this name can mean one of the tables."""
+        return any(map(self.may_be, tables))
 
 
 class OnDelete(Enum):

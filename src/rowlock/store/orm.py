@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from rowlock.store.dialects.time_columns import Key
 from rowlock.store.foreign_keys import ForeignKey, TableName
 
 
+class StillReferenced(Exception):  # noqa: N818 - named after the event
+    """The ORM has refused to delete rows, because other rows refer to them."""
+
+
 class Orm(Protocol):
     """The ORM of one database."""
+
+    run: Callable[..., Any]
+    """Like `Database.run`, but in a transaction of the ORM. It closes the connections of its thread."""
 
     def refusal(self, model: Any) -> str | None:
         """Return why the model's rows aren't in this database, or None if they are."""
@@ -25,5 +32,5 @@ class Orm(Protocol):
         ...
 
     def delete(self, model: Any, keys: Sequence[Key]) -> int:
-        """Delete rows with the ORM's cascades and signals, inside `Database.run_with_orm`. Return how many."""
+        """Delete rows with the ORM's cascades and signals, inside `run`. Return how many. Raises `StillReferenced`."""
         ...

@@ -157,7 +157,8 @@ def _insert_values(
     parameters: dict[Column[Any], Any] = {}
     inserted: list[dict[str, Any]] = [{} for _ in rows]
     for place, each in enumerate(copies):
-        source, target = each.source, each.target
+        source = each.source
+        target = each.target
         assert source is not None
         assert target is not None
         values = [row.values[place] for row in rows.values()]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import sqlalchemy as sa
 from sqlalchemy import Column
@@ -46,7 +46,8 @@ class ColumnCopy(NamedTuple):
     @property
     def is_verbatim(self) -> bool:
         """Whether a stored value means the same in both columns."""
-        source, target = self.live_source, self.live_target
+        source = self.live_source
+        target = self.live_target
         if (source.dialect, source.type) != (target.dialect, target.type):
             return False
         if self.source is None or self.target is None:
@@ -83,14 +84,14 @@ def plan_copies(subject: SweptTable, sources: Sequence[LiveColumn], targets: Seq
     copies: list[ColumnCopy] = []
     for source in sources:
         target = _named(source.name, targets)
-        if target is None and not source.is_generated:
-            raise Unsweepable(
-                f"its archive {archive.fullname!r} has no column {source.name!r}, so those values would be lost. Add "
-                "that column"
-            )
         if target is not None and not target.is_generated:
             described = _named(source.name, subject.table.c), _named(target.name, archive.c)
             copies.append(ColumnCopy(source, target, *described))
+        elif not source.is_generated:
+            raise Unsweepable(
+                f"its archive {archive.fullname!r} has no writable column {source.name!r}, so those values would be "
+                "lost. Add that column"
+            )
     return copies
 
 
@@ -117,8 +118,11 @@ def is_unchanged(value: Any, copy: Any) -> bool:
         return aware(value) == aware(copy)
     if all(isinstance(each, int | float | Decimal) for each in (value, copy)):
         return _digits(value) == _digits(copy)
-    if type(value) is type(copy) and isinstance(value, str | bytes | date | time | timedelta):
+    if isinstance(value, str | bytes | date | time | timedelta) and type(value) is type(copy):
         return value == copy
+    if isinstance(value, list) and isinstance(copy, list):
+        values, copies = cast("tuple[list[Any], list[Any]]", (value, copy))
+        return len(values) == len(copies) and all(map(is_unchanged, values, copies))
     return (value is None) == (copy is None)
 
 

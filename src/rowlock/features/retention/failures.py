@@ -1,10 +1,20 @@
-"""The ways in which sweeping a table fails, and the words for them. No text contains a row's data."""
+"""What an error means for a sweep, and the words for it. No text contains a row's data.
+
+An error costs as little as it can: one row, the rest of a table, or the sweep.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
+
 from sqlalchemy.exc import DBAPIError, NoSuchTableError
 
+from rowlock.errors import DatabaseBusy, LoginRefused
+from rowlock.features.retention.sweep_lease import SweepLeaseLost
 from rowlock.model.messages.error_text import error_class
+from rowlock.store.driver_errors import is_outage
+from rowlock.store.orm import StillReferenced
 from rowlock.store.sql_context import SqlContext
 
 
@@ -21,7 +31,7 @@ class RowsFailed(Exception):  # noqa: N818 - named after the event
 
 
 class GuardFailed(Exception):  # noqa: N818 - named after the event
-    """A user's guard raised an exception, or returned something that isn't allowed."""
+    """A user's guard raised an exception, or returned something that isn't allowed. The message is its name."""
 
 
 class ValueChanged(Exception):  # noqa: N818 - named after the event
@@ -33,6 +43,36 @@ def root_of(error: BaseException) -> BaseException:
     while error.__cause__ is not None and isinstance(error, TableFailed | RowsFailed | GuardFailed):
         error = error.__cause__
     return error.__cause__ if isinstance(error.__cause__, DBAPIError) else error
+
+
+@contextmanager
+def errors_of_orm(db: SqlContext) -> Generator[None]:
+    """Limit the errors of a deletion through the ORM to their rows, or to their table."""
+    try:
+        yield
+    except (SweepLeaseLost, DatabaseBusy):
+        raise
+    except DBAPIError as error:
+        if is_outage(db, error) and not is_statement_timeout(db, error):
+            raise TableFailed from error  # the sweep's own connections may still work
+        raise
+    except BaseException as error:  # a signal's receiver: even its SystemExit must not end the sweeper
+        raise RowsFailed from error
+
+
+def ends_the_sweep(db: SqlContext, error: BaseException) -> bool:
+    """Return whether the error affects all tables: a lost lease, an outage, or a timeout on SQLite's write lock."""
+    if isinstance(error, SweepLeaseLost | LoginRefused | DatabaseBusy):
+        return True
+    if isinstance(error, DBAPIError) and not db.dialect.has_server and db.dialect.errors.is_lock_timeout(error):
+        return True
+    return is_outage(db, error) and not is_statement_timeout(db, error)
+
+
+def is_reference(db: SqlContext, error: BaseException) -> bool:
+    """Return whether a deletion was refused because of a foreign key."""
+    root = root_of(error)
+    return isinstance(root, StillReferenced) or (isinstance(root, DBAPIError) and db.dialect.errors.is_reference(root))
 
 
 def is_statement_timeout(db: SqlContext, error: BaseException) -> bool:
@@ -50,6 +90,8 @@ def is_contention(db: SqlContext, error: BaseException) -> bool:
 def describe(db: SqlContext, error: BaseException) -> str:
     """Return the reason for a failure, to follow "because". A foreign error's message could contain row data."""
     root = root_of(error)
+    if isinstance(error, GuardFailed):
+        return f"guard {error} raised {_classes(root)}"
     if isinstance(root, Unsweepable | ValueChanged):
         return str(root)
     if is_statement_timeout(db, root):

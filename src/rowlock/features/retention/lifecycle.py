@@ -73,8 +73,6 @@ class Ttl:
         **misplaced: Never,
     ) -> None:
         _refuse_misplaced("Ttl", misplaced)
-        if expire_after in (0, "0s", timedelta(0)):
-            raise DeclarationError('Ttl: expire_after is 0. To delete rows as soon as their time has passed, use "1s".')
         self.column: object = column
         self.expire_after = window(expire_after, what="Ttl: expire_after")
         self.only_when = _only_when(only_when, "Ttl")
@@ -86,7 +84,7 @@ class Ttl:
 class Archive:
     """Rows are copied to the table `to` before they are deleted.
 
-    `to` is a table or model with the same columns. Rows move at the age `after`, or else at the retention's `max_age`.
+    `to` is a SQLAlchemy table with the same columns. Rows move at the age `after`, or at the retention's `max_age`.
     The copies are deleted at the age `keep`, or else never. `database` names the database of `to`, if it differs from
     the source table's. Ages are seconds, a timedelta or a string such as "90d", up to 100 years. Raises
     `DeclarationError`.

@@ -31,6 +31,7 @@ class Keeper(NamedTuple):
 
     table: TableName
     keeps: ColumnElement[bool]
+    has_rule: bool
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -38,6 +39,7 @@ class References:
     """What the foreign keys to a table mean for a sweep."""
 
     keepers: tuple[Keeper, ...] = ()
+    """Those with a rule come first. A row that they keep needs no other explanation."""
     reached: tuple[TableName, ...] = ()
     """The tables in which ON DELETE actions delete or change rows."""
     referred_columns: tuple[tuple[str, ...], ...] = ()
@@ -71,8 +73,9 @@ def read_references(
                 "through a generic relation or a parent model. Remove one of the two lifecycles"
             )
     keeping_paths = [*((key,) for key in keeping), *_blocking(allowed, name)]
+    keepers = [Keeper(path[-1].table, _is_referred_to(path), path[-1].table.is_in(protected)) for path in keeping_paths]
     return References(
-        keepers=tuple(Keeper(path[-1].table, _is_referred_to(path)) for path in keeping_paths),
+        keepers=tuple(sorted(keepers, key=lambda keeper: not keeper.has_rule)),
         reached=tuple(dict.fromkeys(path[-1].table for path in allowed if path[-1].on_delete is not OnDelete.REFUSE)),
         referred_columns=tuple(dict.fromkeys(key.referred_columns for key in keeping)),
     )
@@ -126,8 +129,7 @@ def _is_same_key(one: ForeignKey, other: ForeignKey) -> bool:
 def _first_harmed(paths: Iterable[Path], protected: Collection[TableName]) -> TableName | None:
     """Return a protected table that an action reaches, or one whose action is unknown."""
     for *_, key in paths:
-        is_protected = any(key.table.may_be(each) for each in protected)
-        if key.on_delete is OnDelete.UNKNOWN or (is_protected and key.on_delete is not OnDelete.REFUSE):
+        if key.on_delete is OnDelete.UNKNOWN or (key.on_delete is not OnDelete.REFUSE and key.table.is_in(protected)):
             return key.table
     return None
 
@@ -140,7 +142,7 @@ def _blocking(allowed: Collection[Path], swept: TableName) -> list[Path]:
     """
     emptied = [swept, *(path[-1].table for path in allowed if path[-1].on_delete is OnDelete.CASCADE)]
     refusing = [path for path in allowed if path[-1].on_delete is OnDelete.REFUSE and all(key.columns for key in path)]
-    return [path for path in refusing if not any(path[-1].table.may_be(each) for each in emptied)]
+    return [path for path in refusing if not path[-1].table.is_in(emptied)]
 
 
 def _is_referred_to(path: Path) -> ColumnElement[bool]:

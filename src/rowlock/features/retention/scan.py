@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from msgspec.structs import replace
 from sqlalchemy.exc import IntegrityError
 
 from rowlock.features.retention.failures import TableFailed, root_of
 from rowlock.features.retention.pace import ChunkSize
+from rowlock.features.retention.references import Keeper
 from rowlock.features.retention.sql import Cursor
 from rowlock.features.retention.table_health import TableHealth
 from rowlock.features.retention.tables import SweptTable
@@ -33,10 +35,8 @@ class Scan:
         self.given_up_at: datetime | None = None
         self.swept = 0
         self.skipped = 0
-        self.referenced = 0
-        """How many of the skipped rows stay because other rows refer to them."""
-        self.kept_by: set[str] = set()
-        """The tables that were seen to refer to those."""
+        self.stranded: Counter[str] = Counter()
+        """How many rows each table without a rule keeps. No sweep will ever free those."""
         self.errors: Counter[str] = Counter()
         self.lasting_error: str | None = None
         """The latest of the errors that won't pass by themselves."""
@@ -50,10 +50,11 @@ class Scan:
         if gone:
             self._refused = 0
 
-    def count_referenced(self, rows: int) -> None:
-        """Count rows that stay because other rows refer to them."""
-        self.skipped += rows
-        self.referenced += rows
+    def count_referenced(self, keeper: Keeper | None) -> None:
+        """Count a row that stays because another row refers to it. The `keeper` is None if it is unknown."""
+        self.skipped += 1
+        if keeper is None or not keeper.has_rule:
+            self.stranded["other tables" if keeper is None else str(keeper.table)] += 1
 
     def count_failure(self, error: BaseException) -> None:
         """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
@@ -70,13 +71,20 @@ class Scan:
 
 
 def health_after(before: TableHealth, scans: Sequence[Scan], now: datetime) -> TableHealth:
-    """Return a table's health after its scans. A problem stays until a sweep reaches the table's end without one."""
-    deleted_at = now if any(scan.swept and scan.subject.is_users for scan in scans) else before.deleted_at
-    failed = next((scan for scan in scans if scan.errors), None)
-    if failed is not None:
-        what = failed.lasting_error or next(iter(failed.errors))
-        needs_attention = failed.lasting_error is not None or before.problem is not None
-        return TableHealth(deleted_at, f"The table {what}.", needs_attention, failed.given_up_at)
-    if scans and all(scan.ended for scan in scans):
-        return TableHealth(deleted_at)
-    return TableHealth(deleted_at, before.problem, before.needs_attention, before.given_up_at)
+    """Return a table's health after its scans. A problem stays until a whole pass through the table has had none."""
+    has_deleted = any(scan.swept and scan.subject.is_users for scan in scans)
+    health = replace(before, deleted_at=now) if has_deleted else before
+    has_ended = bool(scans) and all(scan.ended for scan in scans)
+    if failed := next((scan for scan in scans if scan.errors), None):
+        return replace(
+            health,
+            problem=f"The table {failed.lasting_error or next(iter(failed.errors))}.",
+            needs_attention=failed.lasting_error is not None or before.problem is not None,
+            is_of_unfinished_pass=not has_ended,
+            given_up_at=failed.given_up_at,
+        )
+    if not has_ended:
+        return health
+    return (
+        replace(health, is_of_unfinished_pass=False) if before.is_of_unfinished_pass else TableHealth(health.deleted_at)
+    )

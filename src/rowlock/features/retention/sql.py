@@ -14,13 +14,13 @@ import sqlalchemy as sa
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
+from rowlock.features.retention.references import Keeper
 from rowlock.features.retention.sweep_lease import SweepLease, fenced
 from rowlock.features.retention.tables import SweptTable
 from rowlock.model.helpers.batched import batched
 from rowlock.store import failed_attempts, schema
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_columns import Key
-from rowlock.store.foreign_keys import TableName
 from rowlock.store.sql_context import SqlContext, database_now
 
 BATCH = 500
@@ -122,7 +122,7 @@ def remove(
 def remove_models(
     conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], lease: SweepLease
 ) -> int:
-    """Like `remove`, for a Django model. Call it through `Database.run_with_orm`."""
+    """Like `remove`, for a Django model. Call it through `Orm.run`."""
     assert db.orm is not None
     with fenced(conn, db, lease):
         due = lock_due_rows(conn, db, subject, branch, keys)
@@ -160,12 +160,12 @@ def _lock_referred_indexes(conn: Connection, db: SqlContext, subject: SweptTable
             conn.execute(entries.where(sa.tuple_(*entries.selected_columns).in_(of_rows)).with_for_update()).close()
 
 
-def referenced(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> dict[Key, TableName]:
+def referenced(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> dict[Key, Keeper]:
     """Return the keys of those rows that another row keeps, each with that row's table."""
-    kept: dict[Key, TableName] = {}
+    kept: dict[Key, Keeper] = {}
     for keeper in subject.references.keepers:
         if free := [key for key in keys if key not in kept]:
-            kept |= dict.fromkeys(_keys_where(conn, subject, [subject.in_keys(db, free), keeper.keeps]), keeper.table)
+            kept |= dict.fromkeys(_keys_where(conn, subject, [subject.in_keys(db, free), keeper.keeps]), keeper)
     return kept
 
 

@@ -12,9 +12,9 @@ from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import DatabaseBusy, DatabaseUnavailable, LoginRefused
+from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, move
 from rowlock.features.retention.failures import (
     GuardFailed,
@@ -22,10 +22,15 @@ from rowlock.features.retention.failures import (
     TableFailed,
     Unsweepable,
     describe,
+    ends_the_sweep,
+    errors_of_orm,
     is_contention,
+    is_reference,
     is_statement_timeout,
 )
+from rowlock.features.retention.guards import apply_guards, wait_for_guards
 from rowlock.features.retention.pace import Pace
+from rowlock.features.retention.references import Keeper
 from rowlock.features.retention.reports import SweepReport, TableSweep
 from rowlock.features.retention.scan import Scan, health_after
 from rowlock.features.retention.sql import (
@@ -39,14 +44,13 @@ from rowlock.features.retention.sql import (
     remove_models,
     rows_of,
 )
-from rowlock.features.retention.sweep_lease import EVERY, SweepLease, SweepLeaseLost, renew
+from rowlock.features.retention.sweep_lease import EVERY, SweepLease, renew
 from rowlock.features.retention.table_health import MANY_ROWS, TableHealth
-from rowlock.features.retention.tables import Guard, SweptTable, with_references
+from rowlock.features.retention.tables import SweptTable, with_references
 from rowlock.features.retention.time_zone_margin import Margins
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.dialects.time_columns import Key
-from rowlock.store.driver_errors import is_outage
 from rowlock.store.foreign_keys import TableName
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.runtime.timeouts import with_timeout
@@ -59,8 +63,6 @@ TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 TIMEOUT_S = 60.0
 """The statement timeout. Finding due rows is slow in a table without an index."""
-GUARD_TIMEOUT_S = 600.0
-"""A guard may make a request for each of its rows."""
 BATCH_S = 30.0
 """After the sweep's time is up, a batch that has begun may go on for this long, so that a guard's work isn't lost."""
 LAST_TURN = "last turn"
@@ -173,7 +175,7 @@ class Sweep:
             if not scan.ended and self._has_time():
                 await self._page(scan)
         except Exception as error:
-            if self._ends_the_sweep(error):
+            if ends_the_sweep(self._db, error):
                 raise
             scan.ended = True
             scan.given_up_at = self._db.clock.host_now()
@@ -194,7 +196,7 @@ class Sweep:
             scan.chunk.start_small()
         keepers = [keeper.table for keeper in scan.subject.references.keepers]
         for other in self._scans:
-            if not other.has_begun and any(map(TableName.parse(other.subject.name).may_be, keepers)):
+            if not other.has_begun and TableName.parse(other.subject.name).is_in(keepers):
                 await self._guarded_page(other)
 
     async def _with_margin(self, subject: SweptTable) -> SweptTable:
@@ -223,13 +225,13 @@ class Sweep:
             self._report_references(scan)
 
     def _report_references(self, scan: Scan) -> None:
-        """Record an error if references keep many rows, and nothing else is deleted any more."""
+        """Record an error if tables without a rule keep many rows, and nothing else is deleted any more."""
         is_alive = scan.swept or self._health_of(scan.subject).has_deleted_lately(self._db.clock.host_now())
-        if scan.referenced >= MANY_ROWS and not is_alive:
-            tables = ", ".join(sorted(scan.kept_by)) or "other tables"
+        if scan.stranded.total() >= MANY_ROWS and not is_alive:
             scan.record_error(
-                f"kept {scan.referenced:,} expired rows and deleted none, because rows of {tables} refer to them. "
-                "Give those a lifecycle, or delete them"
+                f"kept {scan.stranded.total():,} expired rows and deleted none, because rows of "
+                f"{', '.join(sorted(scan.stranded))} refer to them. Give those a lifecycle, or the class 'record' if "
+                "they must stay"
             )
 
     # --- a batch --------------------------------------------------------------------------------------------
@@ -250,9 +252,9 @@ class Sweep:
         """Return the keys of the rows that no other row keeps. The transaction checks that again, under its locks."""
         if not scan.subject.references.keepers:
             return keys
-        kept: dict[Key, TableName] = await self._read(referenced, scan.subject, keys)
-        scan.count_referenced(len(kept))
-        scan.kept_by.update(map(str, kept.values()))
+        kept: dict[Key, Keeper] = await self._read(referenced, scan.subject, keys)
+        for keeper in kept.values():
+            scan.count_referenced(keeper)
         return [key for key in keys if key not in kept]
 
     async def _allowed(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
@@ -260,22 +262,14 @@ class Sweep:
         if not (keys and scan.subject.guards):
             return keys
         rows: list[Any] = await self._read(rows_of, scan.subject, scan.branch, keys)
-        for guard in scan.subject.guards:
-            rows = await self._ask_guard(scan, guard, rows) if rows else []
-        scan.skipped += len(keys) - len(rows)
-        return [key_of(scan.subject, row) for row in rows]
-
-    async def _ask_guard(self, scan: Scan, guard: Guard, rows: list[Any]) -> list[Any]:
-        name = getattr(guard, "__qualname__", type(guard).__name__)
         fault_points.hit("sweeper")
         try:
-            async with asyncio.timeout(GUARD_TIMEOUT_S):
-                return await self._blocking(partial(_apply_guard, guard, rows))
-        except TimeoutError:
-            raise Unsweepable(f"guard {name} didn't return within {GUARD_TIMEOUT_S:g} s") from None
+            rows = await wait_for_guards(self._blocking(partial(apply_guards, scan.subject.guards, rows)), self._renew)
         except GuardFailed as failure:
-            scan.record_error(f"kept expired rows. Guard {name} failed, because {describe(self._db, failure)}")
-            return []
+            scan.record_error(f"kept expired rows, because {describe(self._db, failure)}")
+            rows = []
+        scan.skipped += len(keys) - len(rows)
+        return [key_of(scan.subject, row) for row in rows]
 
     # --- a chunk --------------------------------------------------------------------------------------------
 
@@ -307,7 +301,7 @@ class Sweep:
             try:
                 gone = await self._take_all(scan, keys)
             except (DBAPIError, RowsFailed) as error:
-                if self._ends_the_sweep(error) or is_statement_timeout(self._db, error):
+                if ends_the_sweep(self._db, error) or is_statement_timeout(self._db, error):
                     raise
                 if isinstance(error, DBAPIError) and self._db.dialect.errors.is_conflict(error) and left:
                     continue
@@ -328,8 +322,8 @@ class Sweep:
 
     def _skip_row(self, scan: Scan, error: BaseException) -> None:
         """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
-        if isinstance(error, IntegrityError) and scan.subject.references.reached:  # the cascade has met a reference
-            scan.count_referenced(1)
+        if scan.subject.archive is None and is_reference(self._db, error):  # one that only the deletion could find
+            scan.count_referenced(None)
             return
         scan.count_failure(error)
         scan.record_error(
@@ -359,14 +353,9 @@ class Sweep:
         return moved.moved
 
     def _delete_models(self, *args: Any) -> int:
-        try:
-            return self._db.run_with_orm(self._pace.write, remove_models, *args)
-        except (DBAPIError, SweepLeaseLost, DatabaseBusy) as error:
-            if is_outage(self._db, error) and not is_statement_timeout(self._db, error):
-                raise TableFailed from error  # the sweep's own connections may still work
-            raise
-        except BaseException as error:  # a signal's receiver: even its SystemExit must not end the sweeper
-            raise RowsFailed from error
+        assert self._db.orm is not None
+        with errors_of_orm(self._db):
+            return self._db.orm.run(self._pace.write, remove_models, *args)
 
     # --- helpers --------------------------------------------------------------------------------------------
 
@@ -389,11 +378,14 @@ class Sweep:
 
     async def _timeout_of_table(self) -> Unsweepable:
         """Return the error for a table that took too long. Raise `DatabaseUnavailable` if the database is silent."""
-        await with_timeout(self._db, self._db.arun(renew, self._lease), TIMEOUT_S, QueryPriority.UPKEEP)
+        await self._renew()
         return Unsweepable(
             f"a step took over {TIMEOUT_S:g} s. Check the indexes on its time column and on the foreign keys that "
             "refer to it, and any code that runs when a row is deleted"
         )
+
+    async def _renew(self) -> None:
+        await with_timeout(self._db, self._db.arun(renew, self._lease), TIMEOUT_S, QueryPriority.UPKEEP)
 
     async def _pause(self) -> None:
         if self._paced:
@@ -401,30 +393,3 @@ class Sweep:
 
     def _has_time(self) -> bool:
         return monotonic() < self._until
-
-    def _ends_the_sweep(self, error: Exception) -> bool:
-        """Whether the error affects all tables: a database outage, or a timeout on SQLite's write lock."""
-        if isinstance(error, SweepLeaseLost | LoginRefused | DatabaseBusy):
-            return True
-        dialect = self._db.dialect
-        if isinstance(error, DBAPIError) and not dialect.has_server and dialect.errors.is_lock_timeout(error):
-            return True
-        return is_outage(self._db, error) and not is_statement_timeout(self._db, error)
-
-
-def _apply_guard(guard: Guard, rows: list[Any]) -> list[Any]:
-    """Return the rows that the guard allows to be deleted, in their order. Raise `GuardFailed`."""
-    try:
-        return _checked_guard_result(guard(tuple(rows)), rows)
-    except BaseException as error:  # a user's code: even its SystemExit must not end the sweeper
-        raise GuardFailed from error
-
-
-def _checked_guard_result(answer: Any, rows: list[Any]) -> list[Any]:
-    if answer is None:
-        raise TypeError("A guard must return the rows that may be deleted, but this one returned None.")
-    chosen = {id(row) for row in answer}
-    allowed = [row for row in rows if id(row) in chosen]
-    if len(allowed) != len(chosen):
-        raise ValueError("A guard must return some of the rows that it received, but this one returned something else.")
-    return allowed

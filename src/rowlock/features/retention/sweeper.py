@@ -10,11 +10,12 @@ from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
 
+from rowlock.features.retention.guards import GUARD_TIMEOUT_S
 from rowlock.features.retention.pace import Pace
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
-from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
+from rowlock.features.retention.sweep import BATCH_S, TIMEOUT_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import EVERY, SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.model.helpers.validation import pluralize
@@ -86,12 +87,13 @@ class Sweeper(Service):
         if lease is None:
             return None
         longest_s = app.settings.job.sweep_ms / 1000
-        # Set a deadline, so that a hanging retention guard shows up in the health report.
-        self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)
         begun = monotonic()
         lifecycles = lifecycles_of(app)
         overrides = app.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, consumed_tables(app))
+        # The step that has begun when the time is up may take its whole timeout.
+        last_step_s = TIMEOUT_S + BATCH_S + (GUARD_TIMEOUT_S if any(each.guards for each in subjects) else 0)
+        self.health.worked(longest_s + last_step_s + RECLAIM_S)
         pace = Pace(self._count_claims)
         sweep = Sweep(
             db,

@@ -28,6 +28,8 @@ class TableHealth(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why expired rows stay, as a sentence."""
     needs_attention: bool = False
     """False if the problem may pass by itself, and the sweep before had none."""
+    is_of_unfinished_pass: bool = False
+    """Whether the time ran out after the problem was found. The sweep that goes on won't meet those rows again."""
     given_up_at: _Instant | None = None
     """When the latest sweep skipped the rest of the table."""
 

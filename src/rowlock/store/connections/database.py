@@ -328,10 +328,6 @@ class Database(SqlContext):
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
         return None
 
-    def run_with_orm(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Like `run`, but in a transaction of `orm`. Call it on a thread of its own, whose connections it closes."""
-        return self.run(function, *args, **kwargs)
-
     @contextmanager
     def begin(self) -> Generator[Connection]:
         """Open a transaction. Commit it at the end of the block, or roll it back.

@@ -36,6 +36,10 @@ class ErrorsHooks(ABC):
     def is_missing_object(self, error: BaseException) -> bool:
         """Return whether the statement names a table, a column or an index that doesn't exist."""
 
+    @abstractmethod
+    def is_reference(self, error: BaseException) -> bool:
+        """Return whether a foreign key has refused a DELETE."""
+
     def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         """Return what the user must fix if the error is permanent, although the driver reports it like an outage."""
         return None

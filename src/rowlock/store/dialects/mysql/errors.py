@@ -39,6 +39,9 @@ class MySQLErrors(ErrorsHooks):
     def is_missing_object(self, error: BaseException) -> bool:
         return server.code(error) in {server.MISSING_TABLE, server.MISSING_COLUMN, server.MISSING_INDEX}
 
+    def is_reference(self, error: BaseException) -> bool:
+        return server.code(error) in {1451, 1217}  # the second doesn't name the key
+
     def is_failing(self, error: BaseException) -> bool:
         # A transaction that is too large must count as a failed attempt, or its job would be retried forever.
         return server.code(error) in server.OUTAGES - server.REPLICATION_FAILED

@@ -44,6 +44,9 @@ class PostgreSQLErrors(ErrorsHooks):
     def is_missing_object(self, error: BaseException) -> bool:
         return self.code(error) in {UNDEFINED_TABLE, UNDEFINED_COLUMN}
 
+    def is_reference(self, error: BaseException) -> bool:
+        return self.code(error) in {"23503", "23001"}  # NO ACTION and RESTRICT
+
     def is_failed_transaction(self, error: BaseException) -> bool:
         return self.code(error) == FAILED_TRANSACTION
 

@@ -30,6 +30,9 @@ class SQLiteErrors(ErrorsHooks):
     def is_missing_object(self, error: BaseException) -> bool:
         return bool(re.search("no such (table|column|index)|has no column named", str(driver_error(error))))
 
+    def is_reference(self, error: BaseException) -> bool:
+        return "FOREIGN KEY constraint failed" in str(driver_error(error))  # RESTRICT has the code of a trigger
+
     def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         name = self.code(error)
         known = name.startswith(("SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_NOTADB"))
