@@ -86,7 +86,8 @@ def _root_span(ctx: Context) -> AbstractContextManager[object]:
 
 def _is_final(app: App, ctx: Context, error: Exception) -> bool:
     """Return whether this error makes the job dead. If that isn't certain yet, the `dead` event reports it later."""
-    if ctx.stop_reason is not None or (isinstance(error, Outcome) and not isinstance(error, Dead | Retry)):
+    stop = ctx._backend.stop  # noqa: SLF001 - `ctx.stop_reason` would count as the handler's own check
+    if stop.reason is not None or (isinstance(error, Outcome) and not isinstance(error, Dead | Retry)):
         return False
     job = app.declared_jobs.get(ctx.job)  # None for a queue table
     gives_up = job is not None and (isinstance(error, Dead) or not is_retried(error, job.retry_on))

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.queues import QueueInfo, queues_with, table_queues
 from rowlock.model.admin.problems import Problem, ProblemKind
-from rowlock.model.attempts.settlement import MAX_TIMEOUTS, ErrorCategory, State
+from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.model.helpers.durations import humanize
 from rowlock.model.helpers.validation import pluralize
 from rowlock.store import history, workers
@@ -86,6 +86,7 @@ class Diagnosis:
             yield from self._held_locks(served)
         yield from limit_problems(self._conn, self._db, self._parked, self._now, self._max_wait)
         yield from self._overruns()
+        yield from islice(self._hung_handlers(), MAX_FOUND)
         yield from self._failure_rates()
         yield from self._retrying()
         yield from dead_letters(self.failures)
@@ -293,13 +294,32 @@ class Diagnosis:
         yield Problem(
             ProblemKind.OVERRUN,
             f"Job {first.id} ({first.job}) is still running after its timeout{more}",
-            f"A retry waits until the function ends. If it runs for another {MAX_TIMEOUTS} times its timeout, the job "
-            "is dead. If the function hangs, restart its worker.",
+            f"A retry waits until the function ends. If it hangs, restart its worker. {self._about_supervisor()}",
             ("jobs", "show", str(first.id)),
             needs_attention=any(each.late > min(GRACE, self._max_wait) for each in found),
             count=len(found),
             job=first.job,
             job_id=first.id,
+        )
+
+    def _hung_handlers(self) -> Iterator[Problem]:
+        if self._db.tenant is not None:  # the main schema already reports them
+            return
+        for worker in (each for each in self.workers if each.hung):
+            count = sum(worker.hung.values())
+            yield Problem(
+                ProblemKind.HUNG_HANDLER,
+                f"Worker {worker.name} has {pluralize(count, 'hung handler')} ({', '.join(sorted(worker.hung))})",
+                "A hung handler keeps its slot and any database locks, and the worker's log says where it hangs. "
+                f"Restart the worker to stop it. {self._about_supervisor()}",
+                ("workers",),
+                needs_attention=True,
+                count=count,
+            )
+
+    def _about_supervisor(self) -> str:
+        return (
+            f"`{self._db.program} run --processes 1` does that by itself, once the worker's other jobs have finished."
         )
 
     def _held_locks(self, queues: set[str]) -> Iterator[Problem]:

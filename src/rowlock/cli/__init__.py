@@ -8,8 +8,11 @@ from collections.abc import Sequence
 from rowlock.worker.process.signals import SIGNALS
 
 
-def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") -> None:
-    """Run the command with these arguments, or those of the process. Raises SystemExit with its exit code."""
+def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock", launcher: Sequence[str] = ()) -> None:
+    """Run the command with these arguments, or those of the process. Raises SystemExit with its exit code.
+
+    `launcher` is the command line with which a supervisor starts Rowlock, instead of `python -m rowlock`.
+    """
     given = list(sys.argv[1:] if arguments is None else arguments)
     if "run" in given:  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
         SIGNALS.install()  # install early, so that a signal during the imports also exits cleanly
@@ -20,4 +23,4 @@ def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") 
     if "--debug" in given:
         given.remove("--debug")  # allowed anywhere on the command line
         error_exit.show_tracebacks()
-    command(given, prog_name=prog_name)
+    command(given, prog_name=prog_name, obj=launcher)

@@ -53,7 +53,16 @@ Uvloop = Annotated[
     ),
 ]
 Processes = Annotated[
-    int, typer.Option("--processes", "-n", min=1, max=256, help="How many processes to run, to use more cores.")
+    int | None,
+    typer.Option(
+        "--processes",
+        "-n",
+        min=1,
+        max=256,
+        show_default=False,
+        help="Run this many processes under a supervisor, which replaces one that crashes or has a hung job. Use at "
+        "least 1 in production.",
+    ),
 ]
 Concurrency = Annotated[
     int | None,
@@ -86,6 +95,7 @@ Burst = Annotated[
 
 @exit_on_error
 def run(
+    context: typer.Context,
     app: Application = None,
     mode: Mode = None,
     queue: Queue = None,
@@ -93,7 +103,7 @@ def run(
     wait: Wait = True,
     uvloop: Uvloop = None,
     log_format: LogFormat = None,
-    processes: Processes = 1,
+    processes: Processes = None,
     concurrency: Concurrency = None,
     max_jobs: MaxJobs = None,
     max_memory: MaxMemory = None,
@@ -111,7 +121,7 @@ def run(
     \b
     Examples:
       rowlock run newsroom.main:app
-      rowlock run newsroom.main:app --queue billing --queue mail
+      rowlock run newsroom.main:app --processes 1 --queue billing --queue mail
       rowlock run newsroom.main:app --processes 4 --max-memory 500
       rowlock run 'shop:create_app()' --concurrency 16
       rowlock run newsroom.main:app --burst
@@ -126,7 +136,7 @@ def run(
         if reload or mode in {"api", "all"}:
             raise CommandError("--burst only runs jobs and then exits. Don't combine it with --reload or --mode.")
         mode = "worker"
-    if reload or processes > 1 or max_jobs is not None or max_memory is not None:
+    if reload or processes is not None or max_jobs is not None or max_memory is not None:
         if not has_fork():
             raise CommandError(
                 "--processes, --max-jobs, --max-memory and --reload need POSIX processes, which Windows doesn't "
@@ -136,11 +146,12 @@ def run(
 
         logs.set_up(log_format)
         options = {"mode": mode, "log-format": log_format, "concurrency": concurrency}
-        command = _worker_command(app, options, queue or [], wait=wait, uvloop=uvloop)
+        launcher = context.obj or [sys.executable, "-m", "rowlock"]
+        command = [*launcher, *_worker_arguments(app, options, queue or [], wait=wait, uvloop=uvloop)]
         command += [f"--schema={name}" for name in schema or ()]
         command += ["--burst"] if burst else []
         supervisor = Supervisor(
-            command, processes, max_jobs=max_jobs, max_memory_mb=max_memory, reload=reload, burst=burst
+            command, processes or 1, max_jobs=max_jobs, max_memory_mb=max_memory, reload=reload, burst=burst
         )
         raise typer.Exit(supervisor.run())
     from rowlock.cli.attempt_log import AttemptLog
@@ -163,13 +174,13 @@ def run(
     raise typer.Exit(code)
 
 
-def _worker_command(
+def _worker_arguments(
     app: str | None, options: Mapping[str, object], queues: Sequence[str], *, wait: bool, uvloop: bool | None
 ) -> list[str]:
-    """Return the command line with which the supervisor starts one worker process."""
+    """Return the arguments with which the supervisor starts one worker process."""
     flags = [] if wait else ["--no-wait"]
     if uvloop is not None:
         flags.append("--uvloop" if uvloop else "--no-uvloop")
     flags += [f"--{name}={value}" for name, value in options.items() if value is not None]
     flags += [f"--queue={queue}" for queue in queues]
-    return [sys.executable, "-m", "rowlock", "run", *flags, *([] if app is None else [app])]
+    return ["run", *flags, *([] if app is None else [app])]

@@ -38,7 +38,7 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
                 output.instant(each.started_at),
                 each.version,
                 _counts(each.queues),
-                _counts(each.running),
+                _counts(each.running) + (f" (hung: {_counts(each.hung)})" if each.hung else ""),
             )
             for each in found
         ]

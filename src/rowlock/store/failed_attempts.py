@@ -111,6 +111,13 @@ def lost_before(conn: Connection, records: Sequence[int]) -> Counter[int]:
     return Counter(conn.scalars(select(c.job_id).where(c.job_id.in_(records), c.outcome == LOST)) if records else ())
 
 
+def timed_out(conn: Connection, records: Sequence[int]) -> set[str]:
+    """Return the tokens of these jobs' attempts that are stored as timed out."""
+    c = schema.attempt.c
+    tokens = select(c.token).where(c.job_id.in_(records), c.outcome == "timed_out")
+    return set(conn.scalars(tokens) if records else ())
+
+
 def locations_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
     """Return the source location of each job's last failure, if one is stored."""
     c = schema.attempt.c

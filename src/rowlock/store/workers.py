@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Annotated, Any
 
@@ -26,9 +26,10 @@ HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 MISSED = timedelta(hours=1)
 """How long a worker stays listed after its heartbeats stop without a clean exit."""
 
+_decode_counts = msgspec.json.Decoder(dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**31)]]).decode
 ROW_FORMAT = RowFormat(
     schema.worker.c.name,
-    lambda row: msgspec.json.decode(row.queues, type=dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**31)]]),
+    lambda row: (_decode_counts(row.queues), _decode_counts(row.hung or "{}")),
     select(schema.worker).where(schema.worker.c.ended_at.is_(None)).order_by(schema.worker.c.seen_at.desc()),
 )
 
@@ -54,6 +55,8 @@ class WorkerInfo:
     """The string "celery worker" if it runs Celery's tasks. None for Rowlock's own worker."""
     node: str | None = None
     """Celery's name for it, such as "celery@host". None for Rowlock's own worker."""
+    hung: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The number of handlers that still run after their timeout and their `overrun`, by job or subscription name."""
 
 
 def write_alive(
@@ -68,8 +71,9 @@ def write_alive(
     *,
     hangs: bool = False,
     tenants: Collection[str] = (),
+    hung: Mapping[str, int] | None = None,
 ) -> None:
-    """Write this worker's heartbeat. If it `hangs`, write one that has timed out.
+    """Write this worker's heartbeat. If it `hangs`, write one that has timed out. `hung` counts its hung handlers.
 
     This takes one statement, because a worker's first claim waits for it.
     """
@@ -78,9 +82,11 @@ def write_alive(
     seen_at = db.dialect.plus_ms(now, str(-age_ms))
     identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
     identity |= {"command": command, "node": node, "tenants": ",".join(tenants) or None}
+    identity["hung"] = json.dumps(hung) if hung else None
     upsert = f"""
-INSERT INTO rowlock_worker (name, pid_namespace, version, command, node, queues, tenants, started_at, seen_at, ended_at)
-VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, {now}, {seen_at}, NULL)
+INSERT INTO rowlock_worker
+  (name, pid_namespace, version, command, node, queues, tenants, hung, started_at, seen_at, ended_at)
+VALUES (:name, :pid_namespace, :version, :command, :node, :queues, :tenants, :hung, {now}, {seen_at}, NULL)
 {db.dialect.or_update("name", *identity, "seen_at", "ended_at")}"""
     conn.execute(text(upsert), {"name": name, **identity, **db.now_params()})
 
@@ -123,8 +129,9 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
             is_alive=now - row.seen_at < HEARTBEAT_TIMEOUT,
             command=row.command,
             node=row.node,
+            hung=hung,
         )
-        for row, queues in found
+        for row, (queues, hung) in found
     ]
 
 

@@ -89,8 +89,8 @@ class RunningAttempts:
             for running in tuple(self._running.values()):
                 attempt = running.attempt
                 _poll_cancel(attempt)
-                if running.context.deadline <= target and attempt.state is AttemptState.OPEN:
-                    _time_out(attempt)
+                if (late := target - running.context.deadline) >= timedelta(0):
+                    _time_out(attempt, late)
 
     def _renew(self, running: _Running, target: datetime) -> list[Attempt]:
         """Renew the attempt's leases that need renewal by `target`.
@@ -142,9 +142,12 @@ def _poll_cancel(attempt: Attempt) -> None:
         slots.resources.threads.call(cancel)
 
 
-def _time_out(attempt: Attempt) -> None:
-    """Time out the attempt, as a worker's deadline timer would. Thread-safe."""
-    attempt.deadline.expire()  # mark the timeout now, in case the handler ends before the loop runs the callback
+def _time_out(attempt: Attempt, late: timedelta) -> None:
+    """Time out the attempt, as a worker's deadline timer would have `late` ago. Thread-safe."""
+    # Mark the timeout now, in case the handler ends before the loop runs the callback.
+    attempt.deadline.expire(late.total_seconds())
+    if attempt.state is not AttemptState.OPEN:
+        return
     resources = attempt.owner.resources
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
+from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.connections.database import Use
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.jobs import bookmarks
 from rowlock.store.jobs.claim import peek
 from rowlock.store.jobs.leases import JobLeases
+from rowlock.store.jobs.settle import note_timeout
 from rowlock.store.jobs.wait_lists import has_parked_jobs
 from rowlock.store.probes import seconds_until_work
 from rowlock.worker.attempts.attempt import Attempt
@@ -61,6 +64,8 @@ class DatabaseWorker:
         self.registry = registry
         self.held: dict[str, Attempt] = {}
         """The running jobs, by token."""
+        self._hung_jobs: list[Settlement] = []
+        """The timeouts to store when this process leaves."""
         self._attachments = AttachmentBuffer()
         self._attachment_writes: set[asyncio.Task[None]] = set()
         self._resources = resources
@@ -76,13 +81,7 @@ class DatabaseWorker:
         self.renewal_services: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
-        self._heartbeat = None
-        if db.main is None:
-            health = self._health("heartbeat")
-            self._heartbeat = HeartbeatWriter(
-                db, health, slots, registry.command, resources, tenants=group.tenants, on_too_new=self._on_too_new
-            )
-            group.has_tried_heartbeat = self._heartbeat.has_tried
+        self._heartbeat = self._create_heartbeat(slots) if db.main is None else None
         self._serving: list[Service] = [] if self._heartbeat is None else [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.wakes[db] = self._wake
@@ -113,6 +112,17 @@ class DatabaseWorker:
         self.claims_in_doubt = [
             each.claims_in_doubt for each in claimers if isinstance(each, LeaseClaimer) and each.claims_in_doubt
         ]
+
+    def _create_heartbeat(self, slots: Mapping[str, int]) -> HeartbeatWriter:
+        group = self._group
+        health = self._health("heartbeat")
+        command = self.registry.command
+        heartbeat = HeartbeatWriter(
+            self.db, health, slots, command, self._resources, tenants=group.tenants, on_too_new=self._on_too_new
+        )
+        heartbeat.hung_handlers = self._hung_handlers
+        group.has_tried_heartbeat = heartbeat.has_tried
+        return heartbeat
 
     def _transaction_slots(self) -> TransactionSlots:
         handler_pool = self._group.handler_pool(self.db)
@@ -202,6 +212,8 @@ class DatabaseWorker:
             on_limits=self._on_limits_stored,
         )
         self._pollers += [rescuer, announcer]
+        if self._heartbeat is not None:
+            self._heartbeat.on_freed = rescuer.wake
         context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
         self._pollers += self._feature_services
@@ -284,9 +296,21 @@ class DatabaseWorker:
         with suppress(*DATABASE_FAILURES):  # buffered attachments are best effort
             await with_priority(QueryPriority.SETTLE, self._attachments.write(self.db), self.db.within(MAX_TIMEOUT_S))
 
-    async def leave(self) -> None:
-        """Record this worker's exit, and flush its history counts."""
+    def _hung_handlers(self) -> Counter[str]:
+        """Return the number of hung handlers by name, also those of the tenant schemas, which share the slots."""
+        hung = {attempt for slots in self.slots for attempt in slots.share.overran}  # a host's queues share one set
+        return Counter(attempt.record.job for attempt in hung)
+
+    def close_hung(self) -> None:
+        """Close the attempts that wait for the end of the process. Call `flush` and `leave` next."""
+        self._hung_jobs = [settlement for slots in self.slots for settlement in slots.close_hung()]
+
+    async def leave(self, exit_s: float) -> None:
+        """Record this worker's exit, and flush its history counts. The process ends within `exit_s`."""
         with suppress(*DATABASE_FAILURES):
+            for settlement in self._hung_jobs:
+                self.held.pop(settlement.token, None)  # a renewal would replace the lease that lasts until the exit
+                await self.db.arun(note_timeout, settlement, round(exit_s * 1000))
             if self._heartbeat is not None:
                 await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could mark this worker alive
                 await self._heartbeat.leave()
@@ -341,11 +365,11 @@ class DatabaseWorker:
         return False
 
     async def finish(self) -> None:
-        """Stop claiming, and wait until every claimed record has its outcome."""
+        """Stop claiming, and wait until every claimed record has its outcome, or waits for the end of the process."""
         await asyncio.wait(self._stop_producers())
         await asyncio.gather(*(each.wait() for each in self.claims_in_doubt))
         for slots in self.slots:
-            await slots.until(lambda slots=slots: slots.open <= 0)
+            await slots.until(lambda slots=slots: slots.open <= 0 or slots.only_hung_remain())
 
     def drain(self) -> list[asyncio.Task[None]]:
         """Stop polling and claiming. Return the producer tasks, which may have a claim in flight."""
@@ -390,10 +414,19 @@ class DatabaseWorker:
         for producer in self.producers:
             producer.call()
 
-    def on_host_change(self) -> None:
-        """Write the heartbeat and claim now, because the host has begun or ceased to hang."""
+    def write_heartbeat(self) -> None:
+        """Write the heartbeat now, because it has news."""
         if self._heartbeat is not None:
             self._heartbeat.wake()
+
+    def free_jobs_of(self, dead_worker: str) -> None:
+        """End the leases of a worker that is certainly dead."""
+        if self._heartbeat is not None:
+            self._heartbeat.free_jobs_of(dead_worker)
+
+    def on_host_change(self) -> None:
+        """Write the heartbeat and claim now, because the host has begun or ceased to hang."""
+        self.write_heartbeat()
         self.wake()
 
     def _wake(self, queues: Collection[str] | None) -> None:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from rowlock.errors import HandlerKilled, StartRefused
-from rowlock.model.attempts.backoff import Backoff
 from rowlock.model.attempts.settlement import (
     Blocked,
     Cancelled,
@@ -30,7 +29,7 @@ from rowlock.model.jobs.job import Job, open_steps
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.model.messages.log import log
 from rowlock.model.payload.fingerprint import without_marks
-from rowlock.model.settings.settings import serves_schema, workers_for
+from rowlock.model.settings.settings import JobSettings, serves_schema, workers_for
 from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.connections.database import Database
 from rowlock.store.types import ByVersion, Claimed, ClaimScope, JobVersion, VersionSet
@@ -52,22 +51,21 @@ class JobHandler(HandlerSpec):
         job: Job[Any, Any],
         fingerprint: str,
         lease: timedelta,
-        backoff: Backoff,
-        overrun_s: float,
-        payload_max: int,
+        settings: JobSettings,
     ) -> None:
         self.job = job
         self.name = job.name
-        self.handler = job._definition.caller(job.handler, payload_max)
+        self.handler = job._definition.caller(job.handler, settings.payload_max)
         self.is_async = job._definition.is_async
         self.wants_context = job._definition.parameters.context is not None
         self.transactional = job.transactional
         self.in_process = job.executor == "process"
         self.leased = True
         self.has_plain_success = not job.drop_arguments
-        self.backoff = backoff
+        self.backoff = job.backoff or settings.backoff
         self.lease_s = lease.total_seconds()
-        self.overrun_s = overrun_s
+        self.overrun_s = (job.overrun or timedelta(milliseconds=settings.overrun_ms)).total_seconds()
+        self.may_end_late = not (self.is_async or self.in_process or self.transactional or settings.strict)
         self.decode = _decoder(job, fingerprint)
 
     def arguments_of(self, input: Any) -> Mapping[str, Any]:
@@ -104,18 +102,15 @@ class JobRegistry:
         """The job names that the worker claims."""
         settings = app.settings.job
         largest = timedelta(milliseconds=settings.lease_max_ms)
-        self.backoff = backoff = settings.backoff
+        self.backoff = settings.backoff
         self.specs = ByVersion[tuple[str, str], JobHandler]()
         self.names: dict[str, Job[Any, Any]] = {}
         for job in self.jobs:
             lease = largest if largest_lease else lease_of(job, app.settings, db)
-            overrun_s = (job.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease).total_seconds()
             for name in job._definition.names:
                 self.names[name] = job
                 for fingerprint in job._definition.fingerprints:
-                    self.specs[name, fingerprint] = JobHandler(
-                        job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
-                    )
+                    self.specs[name, fingerprint] = JobHandler(job, fingerprint, lease, settings)
         known = versions_of(app, db)
         self.versions = ByVersion(known)
         """All jobs that this application knows, including those whose handlers are in another program."""

@@ -42,6 +42,8 @@ from rowlock.worker.state.resources import WorkerResources
 CUT_OFF_S = 1.0
 # How long a shutdown waits for the last settlements to be written.
 FLUSH_S = 5.0
+# How long the process can take to end after the worker has left, besides the grace period of its HTTP requests.
+EXIT_S = 30.0
 # How long `drain` waits for the database to write its settlements.
 DRAIN_FLUSH_S = 60.0
 # How many claims in a row a drain spends on parking jobs that can't start.
@@ -117,6 +119,12 @@ class Worker:
         return sum(db_worker.running for db_worker in self.database_workers)
 
     @property
+    def only_hung_remain(self) -> bool:
+        """Whether handlers are running, and all of them wait for a supervisor to end their process."""
+        busy = [slots for db_worker in self.database_workers for slots in db_worker.slots if slots.running]
+        return bool(busy) and all(slots.only_hung_remain() for slots in busy)
+
+    @property
     def is_exclusive(self) -> bool:
         """Whether only one process at a time can run this worker."""
         return any(each.is_exclusive for each in self._all_consumers())
@@ -156,13 +164,19 @@ class Worker:
         await self._lifespan.start(self._stuck)
 
     async def start(
-        self, *, on_stuck: Callable[[], None] = lambda: None, max_memory_mb: int | None = None, owns_loop: bool = True
+        self,
+        *,
+        on_stuck: Callable[[], None] = lambda: None,
+        replace_process: Callable[[str], None] | None = None,
+        max_memory_mb: int | None = None,
+        owns_loop: bool = True,
     ) -> None:
         """Start claiming jobs.
 
         The tables must exist. Raises `StartRefused` if another process holds a required exclusive lock.
 
-        `on_stuck` is called when the worker can't continue. A handler process is replaced at `max_memory_mb`.
+        `on_stuck` is called when the worker can't continue. Under a supervisor, `replace_process` is called with
+        the reason when a handler is hung. A handler process is replaced at `max_memory_mb`.
         `owns_loop` is False on the application's event loop, whose task factory stays untouched.
         """
         self._on_stuck = on_stuck
@@ -172,6 +186,8 @@ class Worker:
         self.acquire_locks()
         await self._build(max_memory_mb=max_memory_mb)
         assert self._resources is not None
+        self._resources.replace_process = replace_process
+        self._resources.on_hung_change = self._write_heartbeats
         renewal = [each for db_worker in self.database_workers for each in db_worker.renewal_services]
         try:
             renewer = LeaseRenewer(self._resources, renewal, on_stuck=self._stuck)
@@ -204,6 +220,11 @@ class Worker:
         if self._resources is not None:
             self._resources.begin_shutdown()
 
+    def free_jobs_of(self, dead_worker: str) -> None:
+        """End the leases of a worker that is certainly dead, so that its jobs are rescued now."""
+        for db_worker in self.database_workers:
+            db_worker.free_jobs_of(dead_worker)
+
     async def until_idle(self) -> None:
         """Wait until this worker runs nothing, and nothing is due in its queues."""
         while True:
@@ -235,7 +256,7 @@ class Worker:
         return False
 
     async def finish(self) -> None:
-        """Stop claiming, and wait until the running attempts finish or time out. Call `stop` next."""
+        """Stop claiming, and wait until the running attempts finish, time out or hang. Call `stop` next."""
         self.health.status = "draining"
         await asyncio.gather(*(db_worker.finish() for db_worker in self.database_workers))
 
@@ -366,6 +387,10 @@ class Worker:
             for db_worker in self.database_workers:
                 db_worker.on_host_change()
 
+    def _write_heartbeats(self) -> None:
+        for db_worker in self.database_workers:
+            db_worker.write_heartbeat()
+
     def _stuck(self, why: str) -> None:
         if self.failed_by is None:
             self.failed_by = why
@@ -389,12 +414,14 @@ class Worker:
                 for db_worker in self.database_workers:
                     db_worker.cut_off()
                 await self._within(CUT_OFF_S, self._wait_for_records())
+            for db_worker in self.database_workers:
+                db_worker.close_hung()
             flushed = await self._within(FLUSH_S, self._flush())
             if flushed:
-                await self._within(FLUSH_S, self._leave())
+                await self._within(FLUSH_S, self._leave(grace + EXIT_S))
             left = self.running
             drained = flushed and not left
-            if not drained:
+            if not drained and not (flushed and self.only_hung_remain):
                 log.warning(
                     "stopped with %s still running and %s not saved. Those jobs will run again when their leases "
                     "expire.",
@@ -439,16 +466,16 @@ class Worker:
         )
         for db_worker in self.database_workers:
             for slots in db_worker.slots:
-                await slots.until(lambda slots=slots: not slots.running)
+                await slots.until(lambda slots=slots: not slots.running or slots.only_hung_remain())
 
     async def _flush(self) -> None:
         for db_worker in self.database_workers:
             await db_worker.flush()
 
-    async def _leave(self) -> None:
+    async def _leave(self, exit_s: float) -> None:
         # Failing databases come last.
         for db_worker in sorted(self.database_workers, key=lambda each: each.outage.is_recent):
-            await with_priority(QueryPriority.UPKEEP, db_worker.leave())
+            await with_priority(QueryPriority.UPKEEP, db_worker.leave(exit_s))
 
     async def _drain_round(self, limit: int, *, is_first: bool) -> int:
         """Run at most one record, or one batch, of each queue. Return how many records."""

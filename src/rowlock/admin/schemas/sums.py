@@ -129,5 +129,7 @@ def sum_workers(found: Mapping[str, Iterable[WorkerInfo]]) -> list[WorkerInfo]:
         workers = [each for _, each in group]
         running = sum((Counter(each.running) for each in workers), Counter[str]())
         queues = {queue: slots for each in workers for queue, slots in each.queues.items()}
-        sums.append(replace(max(workers, key=attrgetter("seen_at")), queues=queues, running=dict(running)))
+        # A database's schemas share one heartbeat, so this can't add them up.
+        hung = {name: count for each in workers for name, count in each.hung.items()}
+        sums.append(replace(max(workers, key=attrgetter("seen_at")), queues=queues, running=dict(running), hung=hung))
     return sorted(sums, key=attrgetter("name"))

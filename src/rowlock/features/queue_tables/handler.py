@@ -16,7 +16,7 @@ from rowlock.model.attempts.outcomes import Dead, Retry
 from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
 from rowlock.model.helpers.durations import whole_ms
 from rowlock.model.messages.log import log
-from rowlock.model.settings.settings import Settings, configured_lease
+from rowlock.model.settings.settings import JobSettings, Settings, configured_lease
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
@@ -26,7 +26,7 @@ from rowlock.worker.setup.lease_length import LEASE_MARGIN, covering
 class RowHandler(HandlerSpec):
     """The handler of a subscription."""
 
-    def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
+    def __init__(self, subscription: Subscription[Any], settings: JobSettings) -> None:
         self.name = subscription.name
         self.handler = lambda row, context: subscription.handler(
             *subscription._definition.signature.arguments(row, context)
@@ -36,7 +36,8 @@ class RowHandler(HandlerSpec):
         self.transactional = subscription.transactional
         self.in_process = False
         self.leased = isinstance(subscription.table.claim, Lease)
-        self.overrun_s = overrun_s
+        self.overrun_s = (subscription.overrun or timedelta(milliseconds=settings.overrun_ms)).total_seconds()
+        self.may_end_late = not (self.is_async or self.transactional or settings.strict)
         self.decode = _reader(subscription)
 
 
@@ -61,10 +62,9 @@ class RowRegistry:
         job = settings.job
         self.backoff = subscription.backoff or job.backoff
         lease = timedelta(milliseconds=job.lease_max_ms) if largest_lease else row_lease(subscription, settings, db)
-        overrun = subscription.overrun or timedelta(milliseconds=job.overrun_ms or 0) or lease
         poll = subscription.poll or timedelta(milliseconds=job.poll_ms)
         self.timing = Timing(whole_ms(lease), whole_ms(subscription.timeout), whole_ms(poll))
-        self._spec = RowHandler(subscription, overrun.total_seconds())
+        self._spec = RowHandler(subscription, job)
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
@@ -125,7 +125,7 @@ class RowRegistry:
 
 
 def row_lease(subscription: Subscription[Any], settings: Settings, db: Database) -> timedelta:
-    """Return the lease of a subscription's rows. Under a lock, it is only the default of `overrun`."""
+    """Return the lease of a subscription's rows. Rows under a lock have none, and get the jobs' default."""
     claim = subscription.table.claim
     if not isinstance(claim, Lease):
         return timedelta(milliseconds=settings.job.lease_ms)

@@ -31,6 +31,8 @@ class ProblemKind(StrEnum):
     """An old transaction, a replication slot or a standby keeps PostgreSQL's vacuum from removing dead rows."""
     OVERRUN = "overrun"
     """Jobs still run after their timeout. Their next attempts wait until they have ended."""
+    HUNG_HANDLER = "hung_handler"
+    """A worker has handlers that still run after their `overrun`, even if their jobs are dead or deleted."""
     OUT_OF_TURN = "out_of_turn"
     """The only jobs of a queue that have waited too long are ordered ones, which wait for an older job."""
     HELD_LOCK = "held_lock"

@@ -74,10 +74,19 @@ class ContextBackend(Generic[X]):
     """The attempt behind a `Context`: in a worker, a handler process, a host's pool or a test."""
 
     stop = Stop()
+    has_seen_stop = False
+    """Whether the handler has read that it must stop. Its return then doesn't prove that its work is done."""
     transaction: X | None = None
     """The transaction of a transactional handler, or of its current step."""
     write_outside_steps: str | None = None
     """The attempt's last write outside of any step, in words such as "enqueued 'payout'"."""
+
+    def show_stop(self) -> Stop:
+        """Return `stop` to the handler, and note if that tells it to stop."""
+        stop = self.stop
+        if stop.level is not StopLevel.NONE:
+            self.has_seen_stop = True
+        return stop
 
     def is_held(self) -> bool:
         """Return whether the attempt still owns its job."""
@@ -231,8 +240,11 @@ class Context:
 
     @property
     def stopping(self) -> bool:
-        """Whether the handler should end soon. A long sync handler checks this, and then raises `Snooze(0)`."""
-        return self._backend.stop.level is not StopLevel.NONE
+        """Whether the handler should end soon. A long sync handler checks this, and then raises `Snooze(0)`.
+
+        A handler that has seen this, or a `stop_reason`, can't succeed after its timeout. It may have skipped work.
+        """
+        return self._backend.show_stop().level is not StopLevel.NONE
 
     @property
     def stop_reason(self) -> StopReason | None:
@@ -241,14 +253,14 @@ class Context:
         A shutdown first sets `stopping`. It sets the reason when the grace period is over. The cancel of a job
         with steps sets both, but interrupts nothing without `force`.
         """
-        return self._backend.stop.reason
+        return self._backend.show_stop().reason
 
     def raise_if_lost(self) -> None:
         """Raise `LeaseLost` if this attempt no longer owns its job.
 
         Call it in a sync handler before an effect outside of the database. An async handler is cancelled instead.
         """
-        if self.stop_reason is StopReason.LOST or not self._backend.is_held():
+        if self._backend.stop.reason is StopReason.LOST or not self._backend.is_held():
             raise LeaseLost(
                 f"Attempt {self.attempt} no longer owns job {self.id} ({self.job!r}), so its result will be dropped. "
                 "Let the handler end, because another attempt takes over."

@@ -132,16 +132,16 @@ class Raised:
 
 @dataclass(frozen=True, slots=True)
 class TimedOut:
-    """The handler exceeded its timeout. Its later result is ignored."""
+    """The handler exceeded its timeout, and no late result counts."""
 
     stopped: BaseException | None = None
-    """What the handler raised when it was stopped, which shows where it was. For a killed process, a `TimeoutError`."""
+    """An exception that shows where the handler was: what it raised when it was stopped, or a `TimeoutError`."""
     abandoned: bool = False
     """Whether the worker gave up waiting for the handler. The job is then dead, as a retry would run beside it."""
 
 
 MAX_TIMEOUTS = 10
-"""For how many times its timeout a retry waits for a handler that outlived its grace period."""
+"""For how many times its timeout a retry waits for a hung handler, if no supervisor replaces its process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,12 +285,13 @@ def decide(
                 return settlement
             error = end.error if isinstance(end, Raised) else not_an_outcome(answer)
             return failed(ErrorCategory.FAILED, error, error)
-        case TimedOut(abandoned=True):
+        case TimedOut(stopped, abandoned=True):
             summary = (
                 f"the handler was still running after {MAX_TIMEOUTS} more timeouts, and a retry would have overlapped "
                 "it"
             )
-            return Settlement(id, token, State.DEAD, "timed_out", category=ErrorCategory.TIMED_OUT, summary=summary)
+            settlement = failed(ErrorCategory.TIMED_OUT, None, stopped)
+            return msgspec.structs.replace(settlement, state=State.DEAD, delay_ms=None, summary=summary)
         case TimedOut(stopped):
             return failed(ErrorCategory.TIMED_OUT, None, stopped)
         case Blocked(category):

@@ -34,7 +34,7 @@ class StopLevel(IntEnum):
     INTERRUPTED = auto()
     """The handler's task is cancelled, or its process is killed. A thread can't be interrupted."""
     OVERRAN = auto()
-    """The handler has outlived its grace period, and the timeout is already reported."""
+    """The handler is hung: it has outlived its grace period. The timeout is already reported."""
 
 
 class Stop(NamedTuple):

@@ -109,8 +109,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The largest payload in bytes."""
     sweep_ms: Annotated[int, Meta(ge=100, le=600_000)] = 60_000
     """How long one retention sweep may take."""
-    overrun_ms: Annotated[int, Meta(ge=1, le=172_800_000)] | None = None
-    """How long a handler may go on after its deadline before its attempt is settled. None: one lease."""
+    overrun_ms: Annotated[int, Meta(ge=1, le=172_800_000)] = 60_000
+    """How long a handler may go on after its timeout, before it counts as hung."""
 
     errors: Literal["safe", "full"] = "safe"
     """What the database keeps of a failure. "full" adds the text and the traceback, which can contain secrets."""
@@ -302,7 +302,7 @@ def _read(source: object, origin: str) -> Settings:
             f"{origin}: job.retry_base_ms is {job.retry_base_ms:,}, which is more than job.retry_max_ms "
             f"({job.retry_max_ms:,}). Lower the first, or raise the second."
         )
-    for name, value in ("lease_ms", job.lease_ms), ("overrun_ms", job.overrun_ms or 0):
+    for name, value in ("lease_ms", job.lease_ms), ("overrun_ms", job.overrun_ms):
         if value > job.lease_max_ms:
             raise SettingsError(
                 f"{origin}: job.{name} is {value:,}, which is more than twice job.timeout_max_ms. Use at most "

@@ -75,9 +75,13 @@ class Overrun(NamedTuple):
 
 
 def overruns(conn: Connection, db: SqlContext, now: datetime) -> list[Overrun]:
-    """Return the running jobs whose timeout has passed, the oldest first. Skip those whose lease has expired."""
+    """Return the running jobs whose timeout has passed, the oldest first. Skip those whose lease has expired.
+
+    On SQLite, include those. A handler that hangs in a write blocks the renewal, the rescue and the heartbeat.
+    """
+    is_held = " AND lease_expires_at > :now" if db.dialect.has_server else ""
     statement = text(
-        f"SELECT id, job, {_SINCE} AS since, timeout_ms FROM {table_of(db, State.RUNNING)} AND lease_expires_at > :now"
+        f"SELECT id, job, {_SINCE} AS since, timeout_ms FROM {table_of(db, State.RUNNING)}{is_held}"
         f" AND {_SINCE} BETWEEN :earliest AND :now AND timeout_ms BETWEEN 1 AND {2**31 - 1} ORDER BY since, id"
     )
     # The bounds keep unreadable values out.

@@ -13,7 +13,7 @@ from rowlock.model.attempts.suspects import Suspicion, suspicion
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, lost_before, save
+from rowlock.store.failed_attempts import LOST, lost_before, save, timed_out
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
@@ -37,24 +37,35 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
 
     Any worker can rescue any job. The token is cleared, so the previous owner can't mistake this for its own
     settlement. The job becomes a crash suspect. Pass `crashed=False` to prevent that after an outage, which can expire
-    the leases of healthy workers.
+    the leases of healthy workers. A job for which `note_timeout` was called has timed out, and hasn't crashed.
     """
     expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
     for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
         with db.transaction(conn):
             # Recheck the expiry while locking, to skip jobs that were renewed or settled meanwhile (L2).
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
-            back = [row for row in rows if row.attempt < row.max_attempts]
-            dead = [row for row in rows if row.attempt >= row.max_attempts]
-            groups = _by_suspicion(conn, back) if crashed else {Suspicion.NONE: back}
-            save(conn, db, [row.id for row in rows], LOST)  # before the token is cleared
-            for level, some in groups.items():
-                transitions.RESCUE.apply(conn, db, [row.id for row in some], suspicion=level.value)
-            moved = [MovedJob(row.id, row.job, row.queue, row.attempt, State.PENDING, None, row.token) for row in back]
-            moved += _end(conn, db, dead, transitions.EXHAUST, ErrorCategory.ATTEMPTS_EXHAUSTED)
+            noted = timed_out(conn, [row.id for row in rows])
+            hung = [row for row in rows if row.token in noted]
+            lost = [row for row in rows if row.token not in noted]
+            save(conn, db, [row.id for row in lost], LOST)  # before the token is cleared
+            moved = _requeue_or_end(conn, db, lost, None, crashed=crashed)
+            moved += _requeue_or_end(conn, db, hung, ErrorCategory.TIMED_OUT, crashed=False)
         if moved:
             return moved
     return []
+
+
+def _requeue_or_end(
+    conn: Connection, db: SqlContext, rows: list[Any], failure: ErrorCategory | None, *, crashed: bool
+) -> list[MovedJob]:
+    """Requeue locked jobs, and end those without attempts left. `failure` is how their attempts ended, if known."""
+    back = [row for row in rows if row.attempt < row.max_attempts]
+    dead = [row for row in rows if row.attempt >= row.max_attempts]
+    groups = _by_suspicion(conn, back) if crashed else {Suspicion.NONE: back}
+    for level, some in groups.items():
+        transitions.RESCUE.apply(conn, db, [row.id for row in some], suspicion=level.value)
+    moved = [MovedJob(row.id, row.job, row.queue, row.attempt, State.PENDING, failure, row.token) for row in back]
+    return moved + _end(conn, db, dead, transitions.EXHAUST, failure or ErrorCategory.ATTEMPTS_EXHAUSTED)
 
 
 def _by_suspicion(conn: Connection, rows: list[Any]) -> dict[Suspicion, list[Any]]:

@@ -68,6 +68,20 @@ def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repe
     return settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
 
+def note_timeout(conn: Connection, db: SqlContext, timeout: Settlement, lease_ms: int) -> None:
+    """Store the timeout of a hung handler and the time of its retry, but leave the job running for `lease_ms`.
+
+    So the job keeps its lock until its process has ended. `rescue` then completes the settlement.
+    """
+    plus_ms = db.dialect.plus_ms
+    parts = [_STORE_ERROR, f"lease_expires_at = {plus_ms('{now}', str(lease_ms))}"]
+    if timeout.delay_ms is not None:
+        parts.append(f"run_at = {plus_ms('{now}', '{delay_ms}')}")
+    with db.transaction(conn):
+        if db.dialect.fenced_update(conn, db, FencedUpdate(", ".join(parts), [_values(db, timeout)]), wait=True):
+            save_settled(conn, db, [timeout])
+
+
 def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpdate:
     """Return an update that marks jobs as succeeded, to run together with a claim. It stores no results."""
     records = [{"id": each.id, "token": each.token} for each in successes]
@@ -141,7 +155,8 @@ def _final(s: Settlement, saga: str | None, *, is_requested: bool) -> Settlement
     if saga and s.abandoned:  # compensations must not overlap a handler that still runs, so a person has to decide
         if s.state not in {State.DEAD, State.CANCELLED}:
             return s
-        return Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED, summary=s.summary)
+        dead = Settlement(s.id, s.token, State.DEAD, "timed_out", category=ErrorCategory.ABANDONED)
+        return msgspec.structs.replace(dead, summary=s.summary, location=s.location, text=s.text)
     if saga == Compensation.PAST_POINT:  # the cancel has lost the race, but may have stopped the attempt
         if s.state is not State.CANCELLED:
             return s
@@ -279,6 +294,7 @@ def _kind(settlement: Settlement) -> _Kind:
 
 
 _SUCCEEDED = _kind(success(0, ""))
+_STORE_ERROR = "error_category = {category}, error_class = {klass}, error_summary = {summary}"
 
 
 @lru_cache(maxsize=256)
@@ -286,7 +302,7 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
     """Return the SET clause. `{now}` is the time after locking the rows. Other placeholders are per-job values."""
     parts = [f"state = '{kind.state}'", "lease_expires_at = NULL", "suspicion = 0"]
     if kind.stores_error:
-        parts.append("error_category = {category}, error_class = {klass}, error_summary = {summary}")
+        parts.append(_STORE_ERROR)
     elif kind.state is State.SUCCEEDED:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")
     if kind.drops_arguments:

@@ -109,7 +109,7 @@ def _render(page: PageContext, sums: Sums, problems: Sequence[Problem], **values
 def _address(page: PageContext, problem: Problem) -> str:
     """Return the URL of the page that shows a problem's cause."""
     match problem.kind:
-        case ProblemKind.NO_WORKERS:
+        case ProblemKind.NO_WORKERS | ProblemKind.HUNG_HANDLER:
             return page.url("/workers")
         case ProblemKind.OUT_OF_TURN if problem.job_id is not None:
             return page.url_in(problem.database, f"/jobs/{problem.job_id}")

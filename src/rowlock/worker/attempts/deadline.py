@@ -40,9 +40,9 @@ class Deadline:
         self.at = monotonic() + self.timeout_s
         self.renew_until = self.at + self._grace_s
 
-    def expire(self) -> None:
-        """Move the deadline to now."""
-        self.at = monotonic()
+    def expire(self, ago_s: float = 0.0) -> None:
+        """Move the deadline to now, or to `ago_s` before."""
+        self.at = monotonic() - ago_s
 
     def keep_renewing(self, seconds: float) -> None:
         """Renew the lease for at least this much longer."""

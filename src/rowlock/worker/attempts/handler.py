@@ -45,6 +45,8 @@ class HandlerSpec:
     leased: bool
     """Whether records are claimed with a lease rather than a lock."""
     overrun_s: float
+    may_end_late = False
+    """Whether a result within `overrun_s` after the timeout can count. Only a thread runs on undisturbed until then."""
     decode: Callable[[Any], Any]
     """Decodes a stored payload into the handler's input. Raises `CorruptPayload`, or any error from user code."""
     has_plain_success = True

@@ -7,6 +7,8 @@ import math
 from collections.abc import Callable, Generator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
+from rowlock.worker.attempts.attempt import Attempt
+
 MAX_CLAIMS = 3
 """Max concurrent claims of one queue. Each needs a connection."""
 RESERVATION_S = 0.5
@@ -19,8 +21,8 @@ class SlotShare:
     def __init__(self, running: Sized) -> None:
         self.running = running
         """The schema's attempts whose handlers haven't ended."""
-        self.overran: set[object] = set()
-        """The queue's attempts that outlived their grace period."""
+        self.overran: set[Attempt] = set()
+        """The queue's attempts whose handlers are hung."""
 
     def reserve(self, limit: int, wake: Callable[[], None], *, is_failing: bool) -> AbstractContextManager[int]:
         """Reserve at most `limit` slots for the claim in the block, and yield their number.
@@ -78,8 +80,8 @@ class SlotPool:
         """The members that may have running jobs. Only these are scanned to count the used slots."""
         self._reserved: dict[SlotShare, int] = {}
         self._waiting: dict[SlotShare, Callable[[], None]] = {}
-        self.overran: set[object] = set()
-        """The attempts of all members that outlived their grace period."""
+        self.overran: set[Attempt] = set()
+        """The attempts of all members whose handlers are hung."""
 
     @contextmanager
     def reserve(self, member: SlotShare, limit: int, wake: Callable[[], None]) -> Generator[int]:

@@ -24,6 +24,7 @@ from rowlock.model.attempts.settlement import (
 from rowlock.model.attempts.stop import StopReason
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_label
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed, SettleResult
 from rowlock.worker.attempts import reports
@@ -325,9 +326,14 @@ class Slots:
             self._notify_change()
 
     def overran(self, attempt: Attempt) -> None:
-        """Track a handler that outlived its grace period. If these fill every slot, report the worker as stuck."""
+        """Track a hung handler, and ask for a new process. Without a supervisor, stop once these fill every slot."""
         self.share.overran.add(attempt)
-        if len(self.share.overran) >= self.size:
+        self.resources.on_hung_change()
+        self._notify_change()
+        if (replace_process := self.resources.replace_process) is not None:
+            record = attempt.record
+            replace_process(f"{job_label(record.id, record.job, self.db.name, record.is_row)} hangs after its timeout")
+        elif len(self.share.overran) >= self.size:
             self.resources.on_stuck(
                 f"every slot of queue {self.queue!r} is taken by a handler that is still running long after its "
                 f"timeout, most recently job {attempt.record.job!r}"
@@ -341,7 +347,9 @@ class Slots:
             attempt.series.seconds.observe(seconds)
             self._short_s = SHORT_IN_PROCESS_S if attempt.spec.in_process else SHORT_S
             self._short_in_a_row = self._short_in_a_row + 1 if seconds < self._short_s else 0
-        self.share.overran.discard(attempt)
+        if attempt in self.share.overran:
+            self.share.overran.remove(attempt)
+            self.resources.on_hung_change()
         for part in attempt.parts:
             if self.here.get(part.id) is part:
                 del self.here[part.id]
@@ -372,6 +380,18 @@ class Slots:
 
     # --- shutting down ------------------------------------------------------------------------------------------
 
+    def only_hung_remain(self) -> bool:
+        """Return whether handlers are running, and all of them wait for a supervisor to end their process."""
+        is_supervised = self.resources.replace_process is not None
+        return is_supervised and bool(self.running) and self.share.overran.issuperset(self.running.values())
+
+    def close_hung(self) -> list[Settlement]:
+        """Close the attempts that wait for the end of the process. Return the settlements of the jobs among them."""
+        if self.resources.replace_process is None:
+            return []
+        hung = [attempt for attempt in self.running.values() if attempt in self.share.overran]
+        return [settlement for attempt in hung if (settlement := attempt.close_for_exit()) is not None]
+
     def drain(self) -> None:
         """Set `ctx.stopping` for all running handlers."""
         for attempt in list(self.running.values()):
@@ -386,7 +406,7 @@ class Slots:
                 attempt.interrupt(StopReason.SHUTDOWN)
 
     async def until(self, fact: Callable[[], bool]) -> None:
-        """Wait until `fact()` is true. It is checked whenever an attempt closes or a handler exits."""
+        """Wait until `fact()` is true. It is checked whenever an attempt closes, or a handler exits or hangs."""
         while not fact():
             changed = self._changed = self.resources.loop.create_future()
             try:

@@ -28,7 +28,7 @@ from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.context import Context, ContextBackend, Middleware, ProcessContext
 from rowlock.model.attempts.settlement import is_outcome, not_an_outcome
 from rowlock.model.attempts.steps import AttemptSteps, call_handler
-from rowlock.model.attempts.stop import StopLevel
+from rowlock.model.attempts.stop import StopLevel, StopReason
 from rowlock.model.jobs.group_registry import registered_groups
 from rowlock.model.jobs.job import Job, open_steps
 from rowlock.store.connections import handler_pool
@@ -37,9 +37,10 @@ from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.handler_waits import calling_attempt
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.running_job import Fact, RunningJob
+from rowlock.worker.attempts.stacks import stack_of
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.handler_processes.interrupt import soft_timeout
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Position, Setup, Stop
 from rowlock.worker.runtime import this_process
 from rowlock.worker.runtime.forks import close_in_forks, exit_if_forked, ignore_signal
 from rowlock.worker.runtime.this_process import memory_mb
@@ -135,6 +136,8 @@ class HandlerLoop:
                 match pickle.load(self._from_worker):  # noqa: S301 - sent by our own worker
                     case Stop(reason):
                         if (attempt := self._attempt) is not None:
+                            if reason is StopReason.TIMEOUT:  # first, before the handler can react
+                                self._send(Position.of(stack_of(threading.main_thread())))
                             attempt.stop = attempt.stop.after(StopLevel.ASKED, reason)
                     case Ping():
                         self._send(Ended())

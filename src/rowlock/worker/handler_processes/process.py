@@ -20,6 +20,7 @@ from rowlock.model.payload.fingerprint import without_marks
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.attempts.middleware import name_of
+from rowlock.worker.attempts.reports import timeout_error
 from rowlock.worker.attempts.running_job import Fact
 from rowlock.worker.handler_processes.guard import kill_tree
 from rowlock.worker.handler_processes.messages import (
@@ -28,6 +29,7 @@ from rowlock.worker.handler_processes.messages import (
     Flush,
     Logged,
     Ping,
+    Position,
     Setup,
     Stop,
     fields_of,
@@ -40,6 +42,8 @@ START_S = 60.0
 """How long a process may take to import the application."""
 REPLY_TIMEOUT_S = 3.0
 """How long an idle process may take for a ping, or for its `atexit` functions."""
+POSITION_S = 0.2
+"""How long the kill at a timeout waits for the process to say where its handler is. That needs the GIL."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
 
 
@@ -76,6 +80,7 @@ class HandlerProcess:
         self.replied_at = 0.0
         """The monotonic time of its last reply."""
         self._why = ""
+        self._has_position = asyncio.Event()
 
     async def import_(self, modules: Sequence[str]) -> None:
         """Wait for the process to import the modules. Raises the import's exception, or `HandlerKilled`."""
@@ -91,6 +96,7 @@ class HandlerProcess:
     async def run(self, attempt: Attempt) -> None:
         """Run the handler of an attempt, and raise its outcome or error. If this is cancelled, kill the process."""
         self.runs += 1
+        self._has_position.clear()
         record = attempt.record
         context = attempt.context()
         names = [name_of(each) for each in attempt.owner.resources.middleware]
@@ -147,6 +153,9 @@ class HandlerProcess:
         try:
             ended = await ThreadCall(self._threads, lambda: self._answer(message, attempt))
         except BaseException:
+            if attempt is not None and attempt.stop.reason is StopReason.TIMEOUT:
+                with suppress(TimeoutError, asyncio.CancelledError):
+                    await asyncio.wait_for(self._has_position.wait(), POSITION_S)
             self.kill()
             raise
         self.replied_at = monotonic()
@@ -172,6 +181,9 @@ class HandlerProcess:
                         attempt.attach(attachment)
                     case Fact() as fact if attempt is not None:
                         attempt.report(fact)
+                    case Position() as position if attempt is not None and attempt.stop.reason is StopReason.TIMEOUT:
+                        attempt.timeout_error = position.add_to(timeout_error(attempt.record, None, killed=True))
+                        self._threads.call(self._has_position.set)
                     case Logged() as logged:
                         logged.write()
                     case _:

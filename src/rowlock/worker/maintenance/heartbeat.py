@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 
 from rowlock.errors import NotMigrated, TablesTooNew
@@ -55,6 +56,16 @@ class HeartbeatWriter(Service):
         self._tenants = tenants
         self._on_too_new = on_too_new
         self._has_tried = False
+        self._dead: set[str] = set()
+        self.hung_handlers: Callable[[], Mapping[str, int]] = dict
+        """Returns the number of hung handlers by name."""
+        self.on_freed: Callable[[], None] = lambda: None
+        """Called when the leases of dead workers have been ended."""
+
+    def free_jobs_of(self, dead_worker: str) -> None:
+        """Expire the leases of a worker whose death the supervisor has seen."""
+        self._dead.add(dead_worker)
+        self.wake()
 
     def has_tried(self) -> bool:
         """Return whether the first heartbeat was written, or has failed. Claims wait for that."""
@@ -82,16 +93,19 @@ class HeartbeatWriter(Service):
     async def _write(self) -> None:
         row = this_process.name(), VERSION, self._queues, this_process.pid_namespace(), *self._hosted
         tenants = [str(each.tenant) for each in self._tenants]
+        write = partial(write_alive, hangs=not self._is_responding(), tenants=tenants, hung=self.hung_handlers())
         try:
-            await self.query(self.db.arun(write_alive, *row, hangs=not self._is_responding(), tenants=tenants))
+            await self.query(self.db.arun(write, *row))
         finally:
             self._has_tried = True
 
     async def _free_jobs_of_dead_workers(self) -> None:
         pid_namespace = this_process.pid_namespace()
         local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
-        if gone := [name for name in local_workers if liveness.is_dead(name)]:
+        if gone := sorted(self._dead.union(filter(liveness.is_dead, local_workers))):
             await self.query(self.db.arun(free, gone))
+            self._dead.difference_update(gone)
+            self.on_freed()
             async with asyncio.timeout(PAUSE_S):  # locked schemas must not delay the next heartbeat for long
                 for tenant in self._tenants:
                     with suppress(*DATABASE_FAILURES):

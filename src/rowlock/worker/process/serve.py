@@ -23,7 +23,7 @@ from rowlock.worker.process.endpoint.reporter import Reporter
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
 from rowlock.worker.process.signals import SIGNALS, announce_stop, exit_now, limit_exit
-from rowlock.worker.process.supervision.child import Supervised, supervised
+from rowlock.worker.process.supervision.child import HUNG_EXIT, Supervised, supervised
 from rowlock.worker.runtime import this_process
 from rowlock.worker.runtime.event_loop import new_event_loop
 from rowlock.worker.runtime.threads import on_a_thread
@@ -84,7 +84,7 @@ async def run(
     try:
         with live.known(app):
             asked = startup.mode_of(app, mode)
-            live.supervisor = supervised(lambda: app._meter.totals()[0], live.retire, _grace_s(app))
+            live.supervisor = supervised(lambda: app._meter.totals()[0], live.retire, live.free_jobs_of, _grace_s(app))
             dead = () if live.supervisor is None else live.supervisor.dead
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
@@ -103,6 +103,8 @@ async def run(
         for handler in logging.getLogger().handlers:
             with suppress(Exception):
                 handler.flush()
+    if live.worker is not None and live.worker.only_hung_remain:
+        exit_now(f"exiting to stop {pluralize(live.worker.running, 'hung handler')}", HUNG_EXIT)
     if not drained and live.worker is not None and live.worker.running:
         # Returning would make the event loop wait for the handlers that didn't end.
         exit_now("exiting with handlers that could not be stopped. Their jobs will run again when their leases expire.")
@@ -313,7 +315,10 @@ class _Live:
     async def start(self, worker: Worker, *, owns_loop: bool = True) -> None:
         self.worker = worker
         max_memory_mb = None if self.supervisor is None else self.supervisor.max_memory_mb
-        await worker.start(on_stuck=self.stop, max_memory_mb=max_memory_mb, owns_loop=owns_loop)
+        replace = None if self.supervisor is None else self.supervisor.report_hang
+        await worker.start(
+            on_stuck=self.stop, replace_process=replace, max_memory_mb=max_memory_mb, owns_loop=owns_loop
+        )
 
     @contextmanager
     def health_served(self, app: AppView) -> Generator[None]:
@@ -354,6 +359,12 @@ class _Live:
         """Finish the running jobs, however long they take, and then stop. Thread-safe."""
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(self.retired.set)
+
+    def free_jobs_of(self, dead_worker: str) -> None:
+        """End the leases of a worker that is certainly dead. Thread-safe."""
+        if self.worker is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self.worker.free_jobs_of, dead_worker)
 
     def stop_claiming(self) -> None:
         """Stop claiming. This is safe in a signal handler."""

@@ -54,6 +54,10 @@ class WorkerResources:
         self.jitter = jitter
         self.on_stuck = on_stuck
         """Called with the reason when the worker can't continue."""
+        self.replace_process: Callable[[str], None] | None = None
+        """Asks the supervisor for a new process, with the reason. None without a supervisor."""
+        self.on_hung_change: Callable[[], None] = lambda: None
+        """Called when a handler has become hung, or a hung one has ended."""
         self.isolation = CrashIsolation()
         self.state = state
         """The value that the application's lifespan yielded, which handlers get as `ctx.state`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
@@ -39,7 +40,7 @@ class Command(BaseCommand):
                 self.check(tags=self.requires_system_checks)
             except CommandError as error:
                 sys.exit(str(error))
-        _main([*arguments, "--debug"] if options.traceback else arguments)
+        _main([*arguments, "--debug"] if options.traceback else arguments, _launcher(argv, options.settings))
 
     def handle(self, *args: str, **options: Any) -> None:
         """Run for `call_command`. Raises `CommandError` if the command fails."""
@@ -51,11 +52,25 @@ class Command(BaseCommand):
                 raise CommandError(f"rowlock {' '.join(args)} failed with exit code {exit.code}") from None
 
 
-def _main(arguments: list[str]) -> None:
+def _launcher(argv: list[str], settings: str | None) -> list[str]:
+    """Return the command line that starts this command again, or nothing if `argv` isn't that of the process.
+
+    Supervised workers start through the project's manage.py, because that can configure Django.
+    """
+    count = len(argv) - 1
+    if argv[1:] != sys.orig_argv[-count:]:
+        return []
+    start = sys.orig_argv[1:-count]
+    if start[-1:] == argv[:1]:  # a script, which may have changed the working directory since
+        start[-1] = getattr(sys.modules["__main__"], "__file__", argv[0])
+    return [sys.executable, *start, argv[1], "--skip-checks", *([f"--settings={settings}"] if settings else [])]
+
+
+def _main(arguments: list[str], launcher: Sequence[str] = ()) -> None:
     os.environ[VARIABLE] = "rowlock.django.entry:load()"
     if "run" in arguments:  # supervised workers don't start through manage.py, which puts the project on the path
         inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         os.environ["PYTHONPATH"] = os.pathsep.join(
             path for path in map(str, sys.path) if path in inherited or not is_library(path)
         )
-    cli.main(arguments, prog_name="manage.py rowlock")
+    cli.main(arguments, prog_name="manage.py rowlock", launcher=launcher)

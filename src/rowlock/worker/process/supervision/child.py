@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -34,11 +35,15 @@ ALONE = "alone"
 READY = "ready "
 LISTEN = "listen "
 REPORT = "report "
-# A supervisor's commands are single bytes.
+HUNG_EXIT = 75
+"""The exit code of a process that has ended to stop its hung handlers."""
+# A supervisor's commands begin with a single byte.
 COUNT = b"c"
 """Include queue sizes in the reports."""
 RETIRE = b"r"
 """Stop claiming, finish the running jobs, and exit."""
+FREE = b"f"
+"""End the leases of a dead process. Its name and a newline follow."""
 ABORT = b"a"
 """Exit at once."""
 
@@ -58,13 +63,21 @@ class Supervised:
     """A connection to the supervisor. If the supervisor dies, this process shuts down as on SIGTERM."""
 
     def __init__(
-        self, config: ChildConfig, jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float
+        self,
+        config: ChildConfig,
+        jobs: Callable[[], int],
+        retire: Callable[[], None],
+        free: Callable[[str], None],
+        shutdown_s: float,
     ) -> None:
-        """`jobs` returns how many jobs this process has started. `retire` is called on another thread."""
+        """`jobs` returns how many jobs this process has started. `retire` and `free` are called on another thread."""
         self._config = config
         self._jobs = jobs
         self._retire = retire
+        self._free = free
         self._shutdown_s = shutdown_s
+        self._hang: str | None = None
+        """The reason for a replacement, once a handler is hung."""
         self._started_too_large = False
         self.max_memory_mb = config.max_memory_mb
         self._socket = socket.socket(fileno=config.socket)
@@ -108,6 +121,13 @@ class Supervised:
             if last:
                 self._reporter = None
 
+    def report_hang(self, reason: str) -> None:
+        """Ask the supervisor to replace this process, because a handler is hung."""
+        if self._hang is None:
+            self._hang = reason
+            # The handler's database locks can keep the replacement from getting ready, so don't wait for that forever.
+            asyncio.get_running_loop().call_later(POLL_S + self._shutdown_s, self._retire)
+
     def _send(self, line: str) -> None:
         with self._send_lock, suppress(OSError):  # if the supervisor is gone, `_watch` will see it
             self._socket.sendall(f"{line}\n".encode())
@@ -138,6 +158,8 @@ class Supervised:
             return True
         try:
             command = self._socket.recv(1)
+            if command == FREE:
+                self._free(self._read_line())
         except OSError:
             return False
         if command == COUNT:
@@ -148,7 +170,15 @@ class Supervised:
             exit_now(SECOND_SIGNAL)
         return bool(command)
 
+    def _read_line(self) -> str:
+        line = b""
+        while (byte := self._socket.recv(1)) not in (b"", b"\n"):
+            line += byte
+        return line.decode()
+
     def _reason_to_replace(self) -> str | None:
+        if self._hang is not None:
+            return self._hang
         max_jobs = self._config.max_jobs
         max_mb = self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
@@ -160,7 +190,9 @@ class Supervised:
         return None
 
 
-def supervised(jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> Supervised | None:
+def supervised(
+    jobs: Callable[[], int], retire: Callable[[], None], free: Callable[[str], None], shutdown_s: float
+) -> Supervised | None:
     """Return the connection to this process's supervisor, or None if it has none."""
     given = os.environ.pop(VARIABLE, None)  # subprocesses must not inherit the variable
-    return None if given is None else Supervised(ChildConfig(*json.loads(given)), jobs, retire, shutdown_s)
+    return None if given is None else Supervised(ChildConfig(*json.loads(given)), jobs, retire, free, shutdown_s)

@@ -6,6 +6,7 @@ It never imports the application. So it stays small, and no error of the applica
 from __future__ import annotations
 
 import json
+import math
 import os
 import secrets
 import signal
@@ -30,6 +31,8 @@ from rowlock.worker.process.supervision.child import (
     ABORT,
     ALONE,
     COUNT,
+    FREE,
+    HUNG_EXIT,
     IMPORTED,
     LISTEN,
     READY,
@@ -143,6 +146,10 @@ class Process:
         self.reads_backlog = True
         self._command(COUNT)
 
+    def free_jobs_of(self, dead: str) -> None:
+        """Tell this process, which is ready, to end the leases of a dead one."""
+        self._command(FREE + f"{dead}\n".encode())
+
     def retire(self) -> None:
         """Tell the process to finish its jobs, without a time limit, and exit."""
         if not self.is_leaving:
@@ -203,6 +210,8 @@ class Supervisor:
         self._processes: list[Process] = []
         self._dead: list[str] = []
         """The names of dead processes, kept until a new process has released their jobs."""
+        self._left_jobs_at = -math.inf
+        """When a process that was being replaced has last ended with running jobs."""
         self._is_up = False
         self._was_full = False
         """Whether all `number` processes have ever been ready at the same time."""
@@ -364,6 +373,8 @@ class Supervisor:
         if self._endpoint is not None and not any(each.reads_backlog for each in self._processes):
             process.let_read_backlog()
         self._dead = [name for name in self._dead if name not in process.dead]
+        for name in self._dead:  # they have ended while this process started
+            process.free_jobs_of(name)
         if self._changes is None:  # with --reload, an import may be waiting in a debugger
             self._start_s = max(START_S, 3 * (monotonic() - process.began_at))
         self._retire_replaced()
@@ -387,9 +398,10 @@ class Supervisor:
                 self._code = self._code or 1
         elif process.is_being_replaced:  # it already counts as missing
             if has_crashed:
-                log.warning("worker process %d %s while it was finishing its jobs", process.pid, describe_exit(code))
+                self._pass_on_jobs(process, code)
         elif self._burst and code == 0 and process.is_ready:  # it has run out of due jobs, so don't replace it
-            self._number -= 1
+            may_have_missed_jobs = self._number == 1 and process.began_at < self._left_jobs_at
+            self._number -= 0 if may_have_missed_jobs else 1
         elif has_startup_error and self._changes is not None:  # with --reload
             log.warning("the program can't start. Fix the error above, and the worker will restart when you save.")
             self._next_at = float("inf")  # `run` resets this when a source file changes
@@ -399,6 +411,16 @@ class Supervisor:
             self._end_all()
         else:
             self._schedule_restart(process, code)
+
+    def _pass_on_jobs(self, process: Process, code: int) -> None:
+        """Let the others free the jobs of a process that was being replaced. No new process starts because of it."""
+        if code != HUNG_EXIT:
+            log.warning("worker process %d %s while it was finishing its jobs", process.pid, describe_exit(code))
+        for other in self._processes:
+            if other.is_ready:
+                other.free_jobs_of(process.name)
+        self._left_jobs_at = monotonic()
+        self._number = max(self._number, 1)  # in a burst, the others may have exited
 
     def _clean_up_after(self, process: Process, code: int) -> None:
         """Pass on a process's jobs and its duty to report the queue sizes. After a crash, kill its subprocesses."""
