@@ -136,6 +136,7 @@ def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: 
     def slow(ctx: Context) -> None:
         case.ran.append(ctx.id)
         case.kit.advance(seconds=31)
+        assert ctx.stopping
 
     @case.jobs.job(max_attempts=1, timeout=30, lease=lease, overrun=3_600, name="slow async")
     async def aslow(ctx: Context) -> None:

@@ -31,7 +31,7 @@ from support.databases import Database
 from support.live import Live, hang_until_timeout, time_out
 from support.races import Blocker
 from support.shop import Shop, only_logic, open_shop, plays_operator
-from support.waiting import Signals, wait_until_async
+from support.waiting import Signals, wait_until, wait_until_async
 
 paid = Signal[bool]("paid")
 shop = pytest.fixture(open_shop)
@@ -174,7 +174,7 @@ ENDINGS: dict[str, tuple[Middle, str]] = {
     "Dead in a step": (lambda ctx: ctx.step("ship", raising(Dead("no"))), "rejected"),
     "Dead": (raising(Dead("no")), "rejected"),
     "exit": (lambda ctx: ctx.step("ship", sys.exit), "failed"),
-    "timeout": (lambda ctx: (time_out(), ctx.step("ship", list)), "timed_out"),
+    "timeout": (lambda ctx: (time_out(), wait_until(lambda: ctx.stopping), ctx.step("ship", list)), "timed_out"),
     "no signal": (lambda ctx: ctx.wait_signal("middle", paid, timeout=1), "rejected"),
     "caught failure": (give_up, "rejected"),
     "saved decision": (fail_later(Dead("no")), "rejected"),

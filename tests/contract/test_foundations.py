@@ -71,7 +71,7 @@ def test_failures_and_timeouts_are_retried_until_the_job_is_dead() -> None:
     def flaky() -> None:
         if len(pauses) % 2:
             raise ConnectionError
-        case.advance(seconds=31)
+        case.advance(seconds=91)  # the timeout and the overrun
 
     with TestApp(app, allow_failures=True) as case:
         id_ = flaky.enqueue().id

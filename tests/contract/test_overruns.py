@@ -1,18 +1,27 @@
-"""A retry doesn't start while the handler that timed out still runs (R3)."""
+"""A retry doesn't start while the handler that timed out still runs, and operators learn where that is (R3)."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from rowlock import App, Context
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
+from rowlock.store import failed_attempts
+from rowlock.store.jobs.settle import note_timeout
+from rowlock.worker.attempts import attempt
 from support.databases import Database
+from support.jobtable import JobTable
 from support.live import Live, time_out
 from support.queue_tables import FORMS, Queue, skip_missing
-from support.waiting import Signals, wait_until_async
+from support.visitor import Visitor, by_name
+from support.waiting import Signals, wait_until, wait_until_async
 
 
 class Hanging:
@@ -57,10 +66,11 @@ async def test_the_retry_waits_for_the_handler_and_status_says_so(live: Live) ->
     async with live.worker():
         id_ = job.enqueue().id
         await hanging.overran()
-        assert not live.app.status().problems
-        live.change(id_, timeout_ms=1)  # `time_out` has moved only the worker's deadline
         await wait_until_async(lambda: live.app.status().problems)
-        assert [(each.kind, each.job_id) for each in live.app.status().problems] == [("overrun", id_)]
+        assert [each.kind for each in live.app.status().problems] == ["hung_handler"]
+        live.change(id_, timeout_ms=1)  # `time_out` has moved only the worker's deadline
+        await wait_until_async(lambda: len(live.app.status().problems) == 2)
+        assert ("overrun", id_) in [(each.kind, each.job_id) for each in live.app.status().problems]
         assert (live.row(id_).state, live.row(id_).attempt) == ("running", 1)
         live.change(id_, timeout_ms=60_000)
         hanging.let_go()
@@ -79,6 +89,7 @@ async def test_the_wait_ends_after_ten_timeouts(live: Live, caplog: pytest.LogCa
         record = await live.ended(id_)
         assert (record.state, record.attempt, record.category) == ("dead", 1, "timed_out")
         assert "still running after 10 more timeouts" in record.error_summary
+        assert " hangs" in record.error_location
         await wait_until_async(lambda: [line for line in caplog.records if line.levelno == logging.ERROR])
         live.app.jobs.replay(id_)
         await wait_until_async(lambda: len(live.told("settled")) > 1)
@@ -127,3 +138,93 @@ async def test_a_row_stays_claimed_until_its_handler_has_ended(
         hanging.let_go()
         await mail.until_empty()
     assert hanging.steps == ["start 1", "start 1", "end 1", "start 2"]
+
+
+async def test_a_hung_thread_is_reported_for_as_long_as_it_lives(
+    live: Live, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: R3
+    monkeypatch.setattr(attempt, "REMIND_S", 0.02)
+    hanging = Hanging(live)
+    job = hanging.job(live, max_attempts=1)
+    ada = Visitor(live.app.dashboard(authorize=by_name))
+    async with live.worker():
+        record = await live.ended(job.enqueue())
+        live.app.jobs.purge(record.id)
+        caplog.clear()
+        [problem] = await wait_until_async(lambda: live.app.status().problems)
+        assert (problem.kind, problem.count, problem.needs_attention) == ("hung_handler", 1, True)
+        assert "--processes 1" in problem.advice
+        assert [each.hung for each in live.app.workers.list()] == [{"hangs": 1}]
+        assert problem.summary in await asyncio.to_thread(ada.text, "/")
+        await wait_until_async(lambda: caplog.text.count("--processes 1") >= 2)
+        hanging.let_go()
+        await wait_until_async(lambda: not live.app.status().problems)
+
+
+def call_the_carrier(until: Callable[[], object]) -> None:
+    wait_until(until)
+
+
+async def ignore_the_cancellation(until: Callable[[], object]) -> None:
+    while not until():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([asyncio.Future()], timeout=0.01)
+
+
+@pytest.mark.parametrize("strict", [False, True], ids=["default", "strict"])
+@pytest.mark.parametrize("kind", ["hangs", "stops", "async"])
+async def test_a_timeout_says_where_the_job_was(
+    app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture, kind: str, strict: bool
+) -> None:
+    # contract: R3, S3
+    live = Live(app_factory, database, strict=strict)
+    let_go = Signals()["let go"]
+
+    def ship(ctx: Context) -> None:
+        call_the_carrier(lambda: (time_out(), let_go.is_set() or (kind == "stops" and ctx.stopping))[-1])
+
+    async def aship() -> None:
+        time_out()
+        await ignore_the_cancellation(let_go.is_set)
+
+    declare = live.jobs.job(name="ship", max_attempts=1, timeout=30, overrun=60 if kind == "stops" else 0.05)
+    job = declare(aship if kind == "async" else ship)
+    async with live.worker():
+        record = await live.ended(job.enqueue())
+        let_go.set()
+    function = "ignore_the_cancellation" if kind == "async" else "call_the_carrier"
+    assert record.category == "timed_out"
+    assert f"in {function}" in caplog.text
+    assert record.error_location is None if strict else function in record.error_location
+
+
+@pytest.mark.sql
+def test_a_rescue_completes_a_noted_timeout_and_takes_the_others_for_crashes(table: JobTable) -> None:
+    # contract: R1, R3
+    retried, crashed, stale = table.running(3, lease=timedelta(seconds=30))
+    [last] = table.running(max_attempts=1)
+    noted_at = table.now()
+
+    def note(id_: int, token: str, delay_ms: int | None) -> None:
+        timeout = Settlement(id_, token, State.PENDING, "timed_out", delay_ms, category=ErrorCategory.TIMED_OUT)
+        table.db.run(note_timeout, timeout, 120_000)
+
+    note(retried.id, retried.token, 600_000)
+    note(last.id, last.token, None)
+    note(stale.id, "an earlier token", 600_000)
+    table.change(crashed.id, token="earlier")
+    note(crashed.id, "earlier", None)
+    table.change(crashed.id, token=crashed.token)
+    table.clock.move(seconds=119)
+    assert [each.id for each in table.rescue()] == [stale.id]
+    table.clock.move(seconds=1)
+    assert {each.id: (each.state, each.category) for each in table.rescue()} == {
+        retried.id: ("pending", "timed_out"),
+        crashed.id: ("pending", None),
+        last.id: ("dead", "timed_out"),
+    }
+    assert (table.row(retried.id).run_at, table.row(retried.id).suspicion) == (noted_at + timedelta(minutes=10), 0)
+    ids = (retried.id, crashed.id, stale.id, last.id)
+    outcomes = [[each.outcome for each in table.db.run(failed_attempts.last_of, id_, 9)] for id_ in ids]
+    assert outcomes == [["timed_out"], ["lost", "timed_out"], ["lost"], ["timed_out"]]

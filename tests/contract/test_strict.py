@@ -85,6 +85,21 @@ async def test_only_a_declared_fingerprint_runs_and_the_rest_is_blocked_at_once(
     assert earlier.app.settings.job.unknown_ms == 3_600_000
 
 
+@pytest.mark.foundation("A def job that completes its work shortly after its timeout has succeeded")
+def test_a_late_return_has_timed_out() -> None:
+    # contract: R3
+    def slow() -> None:
+        case.advance(seconds=31)
+
+    for strict, end in (False, ("succeeded", None)), (True, ("dead", "timed_out")):
+        app = new_app(strict=strict)
+        job = app.job(slow)
+        with TestApp(app, allow_failures=True) as case:
+            id_ = job.enqueue().id
+            case.drain()
+            assert (case.jobs.get(id_).state, case.jobs.get(id_).category) == end
+
+
 @pytest.mark.foundation(
     "File, line and function of an error are stored", "Only a category and a safe summary of an error are stored"
 )

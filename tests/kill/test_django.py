@@ -98,3 +98,52 @@ def test_a_restart_during_a_transaction_step_spends_no_attempt(
         (site.folder / "restarted").touch()
         wait_until(lambda: column(own_database, "SELECT state FROM rowlock_job")[0] in {"succeeded", "dead"}, 60)
         assert column(own_database, "SELECT text FROM shop_note") == ["booked"]
+
+
+HANGING = """
+import time
+
+@task(timeout=1)
+def whole():
+    time.sleep(1.5)
+    return 42
+
+@task(timeout=1, max_attempts=1)
+def half():
+    while not rowlock.current_context().stopping:
+        time.sleep(0.1)
+
+@task(timeout=1, overrun=1)
+def ship():
+    with transaction.atomic():
+        Note.objects.create(id=7, text="shipped")
+        if rowlock.current_context().attempt == 1:
+            time.sleep(3600)
+"""
+MANAGE = """
+import sys
+import settings as own
+from django.conf import settings
+from django.core.management import execute_from_command_line
+
+settings.configure(**{name: value for name, value in vars(own).items() if name.isupper()})
+execute_from_command_line(sys.argv)
+"""
+
+
+@all_drivers
+def test_late_and_hung_tasks_under_a_supervisor(database: Database, driver: str, tmp_path: Path) -> None:
+    """Only this project's manage.py configures Django, so the supervised workers have to start through it."""
+    # contract: R3, K1
+    with Site(tmp_path, database.url, driver) as site:
+        with (site.folder / "shop/tasks.py").open("a") as tasks:
+            tasks.write(HANGING)
+        (site.folder / "manage.py").write_text(MANAGE)
+        site.run("", migrate=True)
+        site.worker("--processes", "1")
+        site.run("""
+            whole, half = map(finished, [tasks.whole.enqueue(), tasks.half.enqueue()])
+            ship = finished(tasks.ship.enqueue())
+            assert [each.status for each in (whole, half, ship)] == ["SUCCESSFUL", "FAILED", "SUCCESSFUL"]
+            assert (whole.return_value, whole.attempts, ship.attempts, texts()) == (42, 1, 2, ["shipped"])
+        """)

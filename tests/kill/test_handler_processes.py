@@ -136,6 +136,9 @@ def work(ctx: Context) -> None:
     assert (row.state, row.category) == ("dead", "timed_out")
     [attempt] = wait_until(lambda: kit.module.app.jobs.attempts(row.id), what=kit.story)
     assert attempt.error_text.startswith("TimeoutError")
+    if how != "burns":  # then the process can't say where its handler is
+        assert attempt.error_location.endswith(" work")
+        assert ", in work\n" in worker.stderr
     assert (row.finished_at - row.claimed_at).total_seconds() < 20  # no overrun, though it could go on for a minute
     left = {effect.pid for effect in kit.effects()} | {int(each.what) for each in kit.effects() if each.what.isdigit()}
     wait_until(lambda: all(map(is_gone, left)), what=lambda: f"{left}. {kit.story()}")

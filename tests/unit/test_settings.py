@@ -71,7 +71,7 @@ def test_defaults() -> None:
         job = settings.job
         assert (job.workers, job.queues, job.poll_ms, job.lease_ms) == (4, {}, 250, 60_000)
         assert (job.retry_base_ms, job.retry_max_ms, job.unknown_ms) == (1_000, 300_000, 3_600_000)
-        assert (job.payload_max, job.sweep_ms, job.lock_wait_ms, job.overrun_ms) == (1_048_576, 60_000, 2_000, None)
+        assert (job.payload_max, job.sweep_ms, job.lock_wait_ms, job.overrun_ms) == (1_048_576, 60_000, 2_000, 60_000)
         assert job.backoff == Backoff(1, timedelta(minutes=5))
         assert (settings.runtime.mode, settings.runtime.shutdown_ms) == (None, 30_000)
         assert (settings.http.app, settings.http.host, settings.http.port) == (None, "127.0.0.1", 8000)
@@ -94,6 +94,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
                 "lock_wait_ms": 2000,
                 "payload_max": 1_048_576,
                 "sweep_ms": 60000,
+                "overrun_ms": 60_000,
                 "timeout_max_ms": 3_600_000,
                 "errors": "safe",
                 "strict": False,

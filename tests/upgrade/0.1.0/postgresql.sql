@@ -241,6 +241,7 @@ CREATE TABLE rowlock_worker (
   "node" text,
   "queues" text NOT NULL,
   "tenants" text,
+  "hung" text,
   "started_at" timestamptz NOT NULL,
   "seen_at" timestamptz NOT NULL,
   "ended_at" timestamptz,
