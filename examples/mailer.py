@@ -3,7 +3,7 @@
     DATABASE_URL=postgresql://localhost/shop python examples/mailer.py
 
 posts three letters, on PostgreSQL, MariaDB or MySQL: SQLite has no row locks. Without SMTP_HOST they are only printed.
-In earnest a worker is a process of its own: `rowlock run mailer:app`.
+In earnest a worker is a process of its own: `rowlock run mailer:app --processes 1`.
 
 A row lock is the form for short work. The transaction that claims a letter stays open until it is sent, and as the
 handler is transactional, what it writes commits with it: the letter leaves the table and its entry in `sent` appears at

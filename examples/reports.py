@@ -3,7 +3,7 @@
     python examples/reports.py
 
 orders three short reports and renders them. The rows are in reports.db, in the folder you are in. DATABASE_URL names
-another database. In production, a worker is a process of its own: `rowlock run reports:app`.
+another database. In production, a worker is a process of its own: `rowlock run reports:app --processes 1`.
 
 A lease is the claim form for long work, because a row in flight needs no transaction or connection. The worker moves
 the deadline in `locked_until` forward for as long as it lives. If its process dies, the deadline passes within a

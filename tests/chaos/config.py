@@ -40,6 +40,8 @@ SERVER_ZONE = "America/St_Johns"
 PLAIN_JOBS = 120
 PROMPT = "prompt"
 """A queue that never has a backlog, so that a job which is due too early also starts too early."""
+HUNG = "hung"
+"""The queue of the supervised worker, whose jobs hang."""
 CLOSED = "closed"
 """A queue that is paused for the whole run."""
 QUEUES = {

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -149,6 +150,20 @@ class Host:
         self.terminate()
         self.start()
         return self.name
+
+
+@contextmanager
+def supervised_worker(config: Config) -> Iterator[None]:
+    """Run the worker for the jobs that hang. Only the database's faults reach it."""
+    environment = os.environ | {"CHAOS_CONFIG": json.dumps(asdict(config)), "PYTHONPATH": os.pathsep.join(sys.path)}
+    output = Path(config.folder, "logs", "supervised.log")
+    output.touch()
+    supervisor = Forked(["run", "chaos.spot_jobs:supervised()", "--processes=1"], TESTS, environment, output)
+    try:
+        yield
+    finally:
+        supervisor.send_signal(signal.SIGTERM)
+        supervisor.wait(EXIT_TIMEOUT)
 
 
 class Fleet:

@@ -23,7 +23,7 @@ from chaos.causes import ABANDONED, ABANDONED_FOR, LOST_CLAIM
 from chaos.config import WORKER_ZONES, Config
 from chaos.effects import EffectsLog
 from chaos.faults import Injector
-from chaos.fleet import Fleet, Host
+from chaos.fleet import Fleet, Host, supervised_worker
 from chaos.network import SLOW_SPELL, Network
 from chaos.pace import Pace
 from chaos.producer import Client, Producer, is_second_insert
@@ -116,6 +116,8 @@ class Run:
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         (scratch / "statements").mkdir()
         self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)], scratch)
+        if not options.sagas:
+            cleanup.enter_context(supervised_worker(self._config))
         cleanup.enter_context(aims.cut_statements(self._config.url, is_second_insert))
         self._client = Client(replace(self._config, url=self._network.add_client("producers")), cleanup)
         target.prepare_application(self._client.engine)

@@ -462,6 +462,14 @@ def thread_at_its_timeout(r: Round) -> None:
 
 
 @check
+def hung_thread(r: Round) -> None:
+    ids = [r.job("hangs").enqueue(r.name, once).id for once in (True, False)]
+    r.expect("that a hung job and the next with its lock ran alone", [r.result("hangs", id) for id in ids], [True] * 2)
+    if not r.config.is_sqlite:  # there, a frozen worker can keep the timeout from being stored
+        r.expect("the attempts of a hung job", [each.outcome for each in r.jobs.attempts(ids[0])], ["timed_out"])
+
+
+@check
 def attempts(r: Round) -> None:
     reporter = r.job("act").enqueue("report once").id
     vetoed = r.run_to_end("act", "return", "no", headers={"veto": "yes"})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -10,11 +11,12 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 from chaos import tables
-from chaos.config import HOUR, LEASE, PROMPT, WEEK, Config
+from chaos.config import HOUR, HUNG, LEASE, PROMPT, WEEK, Config
 from rowlock import App, Backoff, BatchEnded, Context, Dead, Drop, Lease, Published, QueueTable, Retry, Signal, Snooze
 from rowlock.errors import JobFailed, SafeError, SignalTimeout, StepFailed
 
@@ -78,6 +80,31 @@ def patient(ctx: Context) -> Retry | None:
     while ctx.attempt == 1 and not ctx.stop_reason:
         time.sleep(0.1)
     return Retry() if ctx.attempt == 1 else None
+
+
+def hangs(ctx: Context, lock: str, once: bool) -> bool:
+    """Return whether no other handler with this lock is alive. With `once`, the first attempt never ends."""
+    with Path(Config.current().folder, "effects", f"{lock}.lock").open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        while once and ctx.attempt == 1:
+            time.sleep(1)
+    return True
+
+
+def declare_hanging(app: App) -> None:
+    options = {"max_attempts": 100, "timeout": 1, "overrun": 1, "lease": 20 * LEASE, "keep_result": WEEK}
+    app.job(name="spot.hangs", queue=HUNG, lock="{lock}", **options)(hangs)
+
+
+def supervised() -> App:
+    """Return the application of the supervised worker. It has no other job, so it stands in for no other worker."""
+    config = Config.current()
+    app = App(config.database(), settings={"database": {"default": config.settings}, "runtime": {"mode": "worker"}})
+    declare_hanging(app)
+    return app
 
 
 def echo(values: Values) -> Values:
@@ -216,6 +243,7 @@ def declare(app: App, config: Config) -> None:
     job("quota", act, limit="quota")
     job("lowered", act, limit="lowered")
     job("tick", act)
+    declare_hanging(app)
     job("patient", patient, timeout=2, keep_result=None, retry_on=(ConnectionError,))
     job("renamed", renamed, aliases=["spot.old_name"], accepts=[one_name])
     job("give_up", give_up, keep_result=None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -199,10 +199,16 @@ async def test_a_timeout_says_where_the_job_was(
     assert record.error_location is None if strict else function in record.error_location
 
 
+@pytest.fixture
+def table(database: Database) -> Iterator[JobTable]:
+    with JobTable(database) as with_moved_clock:
+        yield with_moved_clock
+
+
 @pytest.mark.sql
 def test_a_rescue_completes_a_noted_timeout_and_takes_the_others_for_crashes(table: JobTable) -> None:
     # contract: R1, R3
-    retried, crashed, stale = table.running(3, lease=timedelta(seconds=30))
+    retried, crashed, stale = table.running(3)
     [last] = table.running(max_attempts=1)
     noted_at = table.now()
 

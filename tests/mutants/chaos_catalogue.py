@@ -293,6 +293,14 @@ BUGS: list[Mutant] = [
         Change(f"{STORE}/dialects/claim_queries.py", "(t.expires_at IS NULL OR", "(1 = 1 OR"),
     ),
     bug(
+        "timeout: a hung job is settled before its process ends",
+        Change(
+            "src/rowlock/worker/attempts/attempt.py",
+            "self.deadline.keep_renewing(math.inf)",
+            "self.close(TimedOut())",
+        ),
+    ),
+    bug(
         "timeout: a retry starts beside the thread",
         Change(
             "src/rowlock/worker/attempts/attempt.py",

@@ -417,6 +417,9 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "retries: a snooze is counted": lambda e: e.event("end", "stale retried").update(outcome="snooze"),
     "retries: a crash isn't counted": lambda e: e.rows["result"].update(attempt=1),
     "timeouts: a late success": lambda e: e.event("end", "hung").update(at=13.1),
+    "timeouts: finished work is repeated": lambda e: e.event("setup", None).update(
+        jobs=SETUP["jobs"] | {"timeout.overrun": DEFAULTS | {"timeout": 1, "on_thread": True}}
+    ),
     "timeouts: not stopped": lambda e: e.event("end", "stale hung").update(at=15),
     "timeouts: stopped early": lambda e: e.attempt_of("hung").update(ended_at=10.5),
     "overruns: a retry beside the thread": lambda e: e.attempt_of("overrun").update(ended_at=12),

@@ -7,10 +7,18 @@ from chaos.rules.base import Cases, case, label, rule
 
 MAX_TIMEOUTS = 10
 """For how many more timeouts a retry waits for a thread. Then the job is dead."""
+OVERRUN = 60
+"""The default of `overrun`."""
 
 
 def _timeout(h: History, job: Row) -> float:
     return h.option(h.items[job.item], "timeout") if job.item in h.items else h.declared(job.job)["timeout"]
+
+
+def _allowed_delay(h: History, job: Row) -> float:
+    """Return for how long after its timeout a handler can still succeed. The workload's never check `ctx.stopping`."""
+    declared = h.declared(job.job)
+    return declared.get("overrun", OVERRUN) if declared.get("on_thread") and not declared.get("transactional") else 0
 
 
 def was_abandoned(h: History, job: Row) -> bool:
@@ -21,15 +29,18 @@ def was_abandoned(h: History, job: Row) -> bool:
 
 @rule("attempts that ran into their timeout")
 def timeouts(h: History) -> Cases:
-    """An attempt was stopped at its timeout, and didn't succeed after it"""
+    """An attempt was stopped at its timeout, and only a thread that returned within its overrun succeeded after it"""
     for item, job in h.committed_jobs():
-        timeout, where = _timeout(h, job), label(job)
+        timeout, delay, where = _timeout(h, job), _allowed_delay(h, job), label(job)
         for row in (each for each in h.failed_attempts[job.id] if each.outcome == "timed_out"):
             held, span = row.ended_at - row.started_at, (h.local(row.started_at), h.local(row.ended_at))
             yield case(held > timeout - 0.02, f"{where} timed out {held:.3f} s after its claim, not {timeout}", span)
+            if delay and (run := h.execution_of(job, row.attempt, row.worker)) and run.returned:
+                early = h.causes.working_time(run.end, run.start + timeout + delay, run.worker)
+                yield case(early < 2, f"{where} timed out, but returned {early:.3f} s before the end of its overrun")
         if run := h.successful_execution(job):
             ran = run.end - run.start
-            yield case(ran < timeout, f"{where} succeeded after {ran:.3f} s, with a timeout of {timeout} s")
+            yield case(ran < timeout + delay, f"{where} succeeded after {ran:.3f} s, with a timeout of {timeout} s")
         if "hang" in item.script and not h.declared(job.job).get("on_thread"):
             for run in (each for each in h.executions_by_job[job.id] if each.attempt == 1 and each.end):
                 late = h.causes.working_time(run.start + timeout, run.end, run.worker)

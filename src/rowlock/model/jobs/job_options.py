@@ -72,7 +72,10 @@ class DeclareOptions(TypedDict, total=False):
     lease: Duration | None
     """The lease duration, from 100 ms to twice `job.timeout_max_ms`. The default comes from the settings."""
     overrun: Duration | None
-    """The handler's grace period after its timeout, from 1 ms to twice `job.timeout_max_ms`. By default one lease."""
+    """The handler's grace period after its timeout, from 1 ms to twice `job.timeout_max_ms`. By default 60 s.
+
+    A sync handler that returns within it has succeeded, unless it has seen `ctx.stopping` or is transactional.
+    """
     dedupe_for: Duration
     """How long after its creation a succeeded job still prevents duplicates: 0..3,650 d, 0 if not given."""
     expires: Duration | None

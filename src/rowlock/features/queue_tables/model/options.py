@@ -53,7 +53,7 @@ class SubscribeOptions(TypedDict, total=False):
     fifo: bool
     """Run one row of a group at a time, over all processes, in the order of (priority, id)."""
     overrun: Duration | None
-    """How long to wait for a handler after its timeout, 1 ms..2 days. The default is the lease duration."""
+    """How long to wait for a handler after its timeout, 1 ms..2 days. The default is `job.overrun_ms`, 60 s."""
     database: str | None
     """The configured database that has the table. The default is the `JobGroup`'s."""
 
