@@ -100,7 +100,7 @@ def declare_hanging(app: App) -> None:
 
 
 def supervised() -> App:
-    """Return the application of the supervised worker. It has no other job, so it stands in for no other worker."""
+    """Return the application of the supervised worker. It has no other job, so schedules still miss their runs."""
     config = Config.current()
     app = App(config.database(), settings={"database": {"default": config.settings}, "runtime": {"mode": "worker"}})
     declare_hanging(app)

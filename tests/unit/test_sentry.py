@@ -66,7 +66,7 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
         if way == "retry":
             raise Retry from OSError()
         if way == "late":
-            t.advance("1m")
+            t.advance("2m")  # beyond the overrun
         return Dead("gone") if way == "dead" else None
 
     async def aact(way: str):
