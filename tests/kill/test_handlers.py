@@ -110,7 +110,8 @@ def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str,
     kit.release("deaf")
     for job in ("swallows", "deaf"):
         wait_logged(worker, "WARNING", f"job {table.one(job).id} ({job!r}): the handler of attempt 1 ended after")
-    assert len(logged([worker], "WARNING")) == 3  # with the one of the first attempt itself
+    assert len(logged([worker], "WARNING", "the handler of attempt 1 hangs in")) == 2
+    assert len(logged([worker], "WARNING")) == 5  # with the one of the first attempt itself
     assert table.ends()["swallows"] == ("dead", 1, "timed_out")
     assert worker.running
     kit.module.good.enqueue()

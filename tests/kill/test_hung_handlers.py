@@ -156,6 +156,7 @@ def test_neither_a_shutdown_nor_a_cancel_frees_the_job_before_its_process_ends(
         kit.start()
     table.wait(lambda rows: rows[1].state != "running", PATIENCE, kit.story)
     assert table.ends()["ship"] == (("pending", 1, "timed_out") if by == "shutdown" else ("cancelled", 1, "cancelled"))
+    assert [each.outcome for each in kit.module.app.jobs.attempts(id_)] == ["timed_out"]
 
 
 # contract: R3

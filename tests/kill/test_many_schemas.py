@@ -41,3 +41,19 @@ def test_a_killed_job_runs_again_in_its_schema(kill_kit: Callable[..., KillKit])
     for schema in "ab":
         kit.wait_for(f"then in {schema}")
     assert kit.module.app.jobs.get(1, database="b").attempt == 2
+
+
+# contract: R3, V4
+@pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+@pytest.mark.usefixtures("database")
+def test_a_hung_job_is_retried_in_its_schema(kill_kit: Callable[..., KillKit]) -> None:
+    source = """
+@jobs.job(name="work", max_attempts=2, timeout=1, overrun=1)
+def work(ctx: Context) -> None:
+    hold("hangs", ctx) if ctx.attempt == 1 else note("retried", ctx)
+"""
+    kit = kill_kit(source, after=LIST_SCHEMAS)
+    kit.start("--processes=1").ready(60)
+    id_ = kit.module.work.using(schema="b").enqueue().id
+    kit.wait_for("retried", timeout=45)  # before its lease ends
+    assert [each.outcome for each in kit.module.app.jobs.attempts(id_, database="b")] == ["timed_out"]

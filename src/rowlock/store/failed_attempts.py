@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -89,6 +89,20 @@ def save(
     conn.execute(statement, failure | db.now_params())
 
 
+def save_lost(conn: Connection, db: SqlContext, tokens: Mapping[int, str]) -> set[int]:
+    """Store the attempts of running jobs whose workers are gone as lost, and return their ids. `tokens` is by job id.
+
+    Skip an attempt whose worker has stored its timeout, before it ended to stop the hung handler.
+    """
+    if not tokens:
+        return set()
+    c = schema.attempt.c
+    timed_out = set(conn.scalars(select(c.token).where(c.job_id.in_(tokens), c.outcome == "timed_out")))
+    lost = [id_ for id_, token in tokens.items() if token not in timed_out]
+    save(conn, db, lost, LOST)
+    return set(lost)
+
+
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Delete the failed attempts of these jobs, in the transaction that deletes the jobs."""
     # Delete by primary key. Otherwise MySQL would take gap locks in the caller's transaction.
@@ -109,13 +123,6 @@ def lost_before(conn: Connection, records: Sequence[int]) -> Counter[int]:
     """Return the number of lost attempts of each job."""
     c = schema.attempt.c
     return Counter(conn.scalars(select(c.job_id).where(c.job_id.in_(records), c.outcome == LOST)) if records else ())
-
-
-def timed_out(conn: Connection, records: Sequence[int]) -> set[str]:
-    """Return the tokens of these jobs' attempts that are stored as timed out."""
-    c = schema.attempt.c
-    tokens = select(c.token).where(c.job_id.in_(records), c.outcome == "timed_out")
-    return set(conn.scalars(tokens) if records else ())
 
 
 def locations_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:

@@ -17,7 +17,7 @@ from rowlock.model.attempts.stop import CancelKind
 from rowlock.model.messages.log import log
 from rowlock.model.messages.log_labels import job_fields, job_label
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, save
+from rowlock.store.failed_attempts import save_lost
 from rowlock.store.jobs import sagas, transitions
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import RUNNING_TOKEN, MovedJob, as_str, uncached
@@ -128,7 +128,7 @@ def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], exi
     compensating = [row for row in rows if transitions.for_cancel_request(row) is transitions.CANCEL_SAGA]
 
     # A job that is running without a valid lease has lost its worker, so store that attempt as lost.
-    save(conn, db, [row.id for row in ending + compensating if row.state == State.RUNNING], LOST)
+    save_lost(conn, db, {row.id: row.token for row in ending + compensating if row.state == State.RUNNING})
     transitions.APPLY_CANCEL.apply(conn, db, [row.id for row in ending])
     transitions.CANCEL_SAGA.apply(conn, db, [row.id for row in compensating])
 

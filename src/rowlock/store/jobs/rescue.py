@@ -13,7 +13,7 @@ from rowlock.model.attempts.suspects import Suspicion, suspicion
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, lost_before, save, timed_out
+from rowlock.store.failed_attempts import lost_before, save_lost
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
@@ -44,10 +44,9 @@ def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool 
         with db.transaction(conn):
             # Recheck the expiry while locking, to skip jobs that were renewed or settled meanwhile (L2).
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
-            noted = timed_out(conn, [row.id for row in rows])
-            hung = [row for row in rows if row.token in noted]
-            lost = [row for row in rows if row.token not in noted]
-            save(conn, db, [row.id for row in lost], LOST)  # before the token is cleared
+            lost_ids = save_lost(conn, db, {row.id: row.token for row in rows})  # before the token is cleared
+            lost = [row for row in rows if row.id in lost_ids]
+            hung = [row for row in rows if row.id not in lost_ids]
             moved = _requeue_or_end(conn, db, lost, None, crashed=crashed)
             moved += _requeue_or_end(conn, db, hung, ErrorCategory.TIMED_OUT, crashed=False)
         if moved:
