@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -87,6 +87,20 @@ def save(
     failure = {"outcome": outcome, "category": category, "class": error_class, "place": place, "kept": kept}
     # The ids make each statement unique, so caching it would only evict statements that are used again.
     conn.execute(statement, failure | db.now_params())
+
+
+def save_lost(conn: Connection, db: SqlContext, tokens: Mapping[int, str]) -> set[int]:
+    """Store the attempts of running jobs whose workers are gone as lost, and return their ids. `tokens` is by job id.
+
+    Skip an attempt whose worker has stored its timeout, before it ended to stop the hung handler.
+    """
+    if not tokens:
+        return set()
+    c = schema.attempt.c
+    timed_out = set(conn.scalars(select(c.token).where(c.job_id.in_(tokens), c.outcome == "timed_out")))
+    lost = [id_ for id_, token in tokens.items() if token not in timed_out]
+    save(conn, db, lost, LOST)
+    return set(lost)
 
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
