@@ -313,7 +313,7 @@ class Operator:
         self._p.log.write("saga_cancel", item=item)  # first, because a call without an answer may have worked
         if row.id % 2:
             self._jobs.cancel(row.id)
-        elif row.id not in self._jobs.cancel(search=item, state="dead" if row.state == "dead" else None).ids:
+        elif row.id not in self._jobs.cancel(search=item, **({"state": "dead"} if row.state == "dead" else {})).ids:
             return
         self._p.log.write("saga_cancelled", item=item)
 

@@ -159,7 +159,8 @@ def test_cancel_by_key_finds_a_job_that_is_newer_than_the_transaction(app: App, 
     with engine.begin() as connection, app.bind(connection):
         connection.scalar(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         late, other = (post.using(key=key, detached=True).enqueue().id for key in ("k", "other"))
-        assert [app.jobs.cancel(key="k", state=state).count for _ in range(2)] == [state != "running", 0]
+        only: Any = {"state": state} if state else {}
+        assert [app.jobs.cancel(key="k", **only).count for _ in range(2)] == [state != "running", 0]
     assert (app.jobs.get(late).state == "cancelled", app.jobs.get(other).state) == (state != "running", "pending")
 
 

@@ -179,6 +179,16 @@ def test_a_thread_forgets_its_cancel_after_some_seconds(orders: Orders, is_autoc
     assert orders.calls == ["charge 1", "refund"]
 
 
+@both_kinds
+def test_a_caller_that_follows_the_error_loses_no_retry(orders: Orders, kind: str) -> None:  # contract: O4
+    orders.app.jobs.cancel(orders.start(kind))
+    for _ in range(3):  # for longer than one cancel is remembered
+        orders.t.advance(seconds=4)
+        with pytest.raises(InvalidState, match="repeat the cancel by key"):
+            orders.keyed.enqueue()
+        orders.app.jobs.cancel(job="fulfil", key="k")
+
+
 @only_logic
 def test_a_slow_bulk_cancel_counts_from_its_end(orders: Orders) -> None:  # contract: O4
     orders.start()

@@ -392,6 +392,12 @@ def test_saved_ids_revoke_one_customers_tasks_and_their_retries(shop: Shop):
     saved, other = [remind.delay(4), remind.apply_async((4,), countdown=86_400)], remind.delay(42)
     with shop.worker():
         wait_until(lambda: len(shop.jobs(job="remind", state="retried")) == 2)
+    for missing in (None, [saved[0].id, None]):
+        with pytest.raises(ArgumentError, match="leave it out"):
+            shop.celery.control.revoke(missing)
+    with pytest.raises(ArgumentError, match="leave it out"):
+        shop.celery.control.revoke_by_stamped_headers({"customer": None})
+    assert len(shop.jobs(job="remind", state="pending")) == 3
     shop.celery.control.revoke([each.id for each in saved])
     assert [each.state for each in saved] == ["REVOKED", "REVOKED"]
     [left] = shop.jobs(job="remind", state="pending")

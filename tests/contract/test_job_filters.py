@@ -12,8 +12,9 @@ from uuid import UUID
 
 import pytest
 
-from rowlock import App, Batch
+from rowlock import App, Batch, Signal
 from rowlock.cli.root import command
+from rowlock.errors import ArgumentError
 from rowlock.features.batches.sql import add, begin
 from rowlock.model.admin.job_filter import FILTERS
 from rowlock.store import schema
@@ -130,3 +131,69 @@ def test_a_key_is_found_as_it_was_enqueued(app_factory: Callable[..., App], key:
     assert app.jobs.cancel(key=key).count == 1
     with pytest.raises(TypeError, match="no option or filter 'keys'"):
         app.jobs.cancel(job="a", keys=key)  # type: ignore[call-overload]
+
+
+# --- a missing value never widens a change --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("verb", ["cancel", "replay", "purge", "rerun", "run_now"])
+async def test_a_change_refuses_none_as_a_filter_or_an_id(
+    app_factory: Callable[..., App], table: JobTable, verb: str
+) -> None:  # contract: O2
+    app = app_factory()
+    later = table.now() + timedelta(days=1)
+    ids = [id for state in ("pending", "dead", "succeeded") for id in table.add(job="a", state=state, run_at=later)]
+    before = app.jobs.list().items
+    for name in ("id", "ids", *FILTERS):
+        selection = {"job": "a", "older_than": 0} | {name: None}
+        with pytest.raises(ArgumentError, match=f"{name}=None.*leave it out"):
+            getattr(app.jobs, verb)(**selection)
+        with pytest.raises(ArgumentError, match=f"{name}=None.*leave it out"):
+            await getattr(app.jobs, f"a{verb}")(**selection)
+    with pytest.raises(ArgumentError, match="key=None"):
+        getattr(app.jobs, verb)(ids[0], key=None)
+    assert app.jobs.list(**dict.fromkeys(FILTERS)).items == before  # a list still accepts None
+    assert getattr(app.jobs, verb)(job="a", limit=None, by=None, database=None).count == 1  # these select nothing
+
+
+@pytest.mark.databases("sqlite", reason="O2: None is refused before it reaches the database")
+def test_a_change_of_one_job_refuses_none_beside_its_key(app_factory: Callable[..., App]) -> None:  # contract: O2
+    app = app_factory()
+    job: Any = app.declare("a", max_attempts=1, timeout=1)
+    id = job.using(key="k").enqueue().id
+    jobs: Any = app.jobs
+    for selection in ({"id": None, "key": "k"}, {"key": "k", "job": None}, {"id": id, "key": None}):
+        with pytest.raises(ArgumentError, match="leave it out"):
+            jobs.update(priority=1, **selection)
+    with pytest.raises(ArgumentError, match="leave it out"):
+        job.using(key="k").signal(Signal[int]("go"), 1, id=None)
+    assert (app.jobs.get(id).priority != 1, app.steps.get(id).signals) == (True, ())
+
+
+@pytest.mark.rest
+@pytest.mark.databases("sqlite", reason="O2: how a command and a page read their parameters")
+def test_an_empty_value_widens_no_command_and_no_page(
+    app_factory: Callable[..., App], capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: O2
+    app = app_factory()
+    id = app.declare("a", max_attempts=1, timeout=1).using(key="k").enqueue().id
+    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
+    ada = Visitor(app.dashboard(authorize=by_name))
+    for name, each in FILTERS.items():
+        query = {"action": "cancel", "state": "pending", "job": "a"} | {name: ""}
+        assert ada.get(f"/change?{urlencode(query)}").status_code == 400, name
+        assert ada.get(f"/jobs?{name}=").status_code == 200, name
+        if each.type is not bool:
+            with commands(capsys, tmp_path) as cli:  # an unset variable of the shell
+                cli(
+                    "jobs",
+                    "cancel",
+                    "--priority",
+                    str(app.jobs.get(id).priority),
+                    f"--{name.replace('_', '-')}",
+                    "",
+                    "--yes",
+                )
+    with commands(capsys, tmp_path) as cli:
+        assert cli("jobs", "cancel", "", "--job", "a", "--yes").code != 0
+    assert app.jobs.get(id).state == "pending"

@@ -8,6 +8,7 @@ import time
 import pytest
 import sqlalchemy as sa
 
+from support.kill import only_in_workers
 from support.story import Table, complaints, limits, logged, mostly_slow
 from support.waiting import wait_until
 
@@ -241,6 +242,41 @@ def test_a_second_signal_ends_the_process_at_once(kill_kit, engine: sa.Engine, d
     table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
     assert {row.attempt for row in table.rows()} == {2}
     assert len(kit.effects("start")) == 4
+
+
+# contract: M6
+@pytest.mark.databases("sqlite", reason="M6: signals don't depend on the database")
+@pytest.mark.parametrize("when", ["import", "start"])
+def test_a_signal_handler_of_the_application_does_not_prevent_the_shutdown(
+    kill_kit, engine: sa.Engine, when: str
+) -> None:
+    source = """
+import contextlib, signal
+
+from rowlock.worker.setup.lifespan import opener
+
+def only_log() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: print("bye"))
+
+@contextlib.asynccontextmanager
+async def lifespan():
+    only_log()
+    yield
+
+@jobs.job(name="work", max_attempts=1, timeout=60)
+def work(ctx: Context) -> None:
+    note("start", ctx)
+    while not ctx.stopping:
+        time.sleep(0.01)
+"""
+    sets_handler = "only_log()" if when == "import" else "app._open_state = opener(lifespan)"
+    kit = kill_kit(source, after=only_in_workers(sets_handler))
+    kit.module.work.enqueue()
+    worker = kit.run("run", f"{kit.name}:app")
+    kit.wait_for("start")
+    worker.term()
+    assert worker.wait() == 0
+    assert Table(engine).states() == {"succeeded": 1}
 
 
 # contract: M6, K3

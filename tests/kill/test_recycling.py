@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 from rowlock.worker.handler_processes.guard import _descendants
 from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S
-from support.kill import Worker, is_gone
+from support.kill import Worker, is_gone, only_in_workers
 from support.story import Table
 from support.waiting import wait_until
 
@@ -138,9 +138,10 @@ subprocess.Popen = fail
 
 # contract: M6
 def test_sigterm_to_every_process_spends_no_attempt(kill_kit: Any, engine: sa.Engine) -> None:
-    kit = kill_kit("""
-import subprocess
-
+    exit_on_sigterm = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))"  # some libraries do that at import
+    kit = kill_kit(f"""
+import signal, subprocess, sys
+{only_in_workers(exit_on_sigterm)}
 @jobs.job(name="encode", max_attempts=1, timeout=60, executor="process")
 def encode() -> None:
     hold("middle")

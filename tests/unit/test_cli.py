@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import re
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -81,6 +82,14 @@ def test_help_does_not_import_sqlalchemy() -> None:
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "set()")
     assert "Durable jobs" in done.stdout
+
+
+@pytest.mark.parametrize(("command", "code"), [("schedules run daily", -signal.SIGTERM), ("--debug run", 0)])
+@pytest.mark.rest
+def test_only_a_worker_exits_cleanly_on_a_signal(folder: Path, command: str, code: int) -> None:  # contract: M6
+    (folder / "deployed.py").write_text("import signal\nsignal.raise_signal(signal.SIGTERM)\n")
+    done = subprocess.run([sys.executable, "-m", "rowlock", *command.split(), "deployed:app"], timeout=60)
+    assert done.returncode == code
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import logging
 import threading
 import time
@@ -299,6 +300,19 @@ async def test_the_task_factory_is_chained_reference_counted_and_uninstalled() -
     stray_tasks.uninstall(loop)
     assert loop.get_task_factory() is theirs
     loop.set_task_factory(None)
+
+
+async def test_a_task_that_is_cancelled_before_its_start_leaves_no_coroutine_to_warn_about() -> None:
+    """contract: R4"""
+    loop = asyncio.get_running_loop()
+    stray_tasks.install(loop)
+    stray_tasks.current.set(SimpleNamespace())
+    keep_alive = asyncio.sleep(30)
+    task = asyncio.create_task(keep_alive)
+    task.cancel()
+    await asyncio.wait([task])
+    stray_tasks.uninstall(loop)
+    assert inspect.getcoroutinestate(keep_alive) == inspect.CORO_CLOSED
 
 
 def test_a_fault_is_raised_once_and_only_where_it_was_armed() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta
 from typing import TypedDict, Unpack
 
@@ -39,9 +39,12 @@ class ActionOptions(TypedDict, total=False):
 
 
 class ChangeOptions(JobFilter, ActionOptions, total=False):
-    """The options of the methods of `app.jobs` that change jobs, such as `replay` and `cancel`."""
+    """The options of the methods of `app.jobs` that change jobs, such as `replay` and `cancel`.
 
-    ids: Collection[int | str] | None
+    Unlike in a list, no filter may be None. Leave out those that you don't need.
+    """
+
+    ids: Collection[int | str]
     """Change only jobs with these ids. Pass a dry run's `ids` to limit the change to the jobs that it found."""
     limit: int | None
     """The maximum number of jobs to change, the oldest first. The default is all."""
@@ -57,11 +60,11 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
 
 
 class UpdateOptions(ActionOptions, total=False):
-    """The options of `app.jobs.update`. None keeps the job's value."""
+    """The options of `app.jobs.update`. None as a time, a delay or a priority keeps the job's value."""
 
-    key: str | None
+    key: str
     """Instead of an id, the key of a pending job."""
-    job: str | None
+    job: str
     """With `key`, the job's name. It is required if several jobs have the key."""
     run_at: datetime | None
     """When the job is due: a datetime with a time zone. A time in the past means now."""
@@ -87,6 +90,16 @@ def checked_filter(app: AppView, **filter: Unpack[JobFilter]) -> Filter:
     )
 
 
+def refuse_none(method: str, selection: Mapping[str, object]) -> None:
+    """Raise ArgumentError if an argument that selects the jobs of a change is None.
+
+    A deleted model's `pk` is None, for example. Ignoring it would change more jobs than the caller means.
+    """
+    for name, value in selection.items():
+        if value is None:
+            raise ArgumentError(f"{method}() got {name}=None, so it changed nothing. Pass a value, or leave it out.")
+
+
 def checked_after(after: int | None) -> int | None:
     """Validate a pagination cursor."""
     return None if after is None else check_int(after, what="after", low=0, high=MAX_ID, error_class=ArgumentError)
@@ -101,10 +114,8 @@ def checked_id(id: int | str) -> int:
     return id
 
 
-def checked_ids(ids: Collection[int | str] | None) -> tuple[int, ...] | None:
+def checked_ids(ids: Collection[int | str]) -> tuple[int, ...]:
     """Validate job ids, and return them sorted."""
-    if ids is None:
-        return None
     if isinstance(ids, str | bytes) or not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
         raise ArgumentError(f"`ids` is {short_repr(ids)}. Pass a list of job ids.")
     return tuple(sorted({checked_number(checked_id(id), what="an id", high=MAX_ID) for id in ids}))

@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Unpack, overload
+from types import EllipsisType
+from typing import Any, Unpack, cast, overload
 
 from rowlock.admin.filters import (
     ChangeOptions,
@@ -19,6 +20,7 @@ from rowlock.admin.filters import (
     checked_limit,
     checked_max,
     checked_timeout,
+    refuse_none,
 )
 from rowlock.errors import ArgumentError
 from rowlock.model.admin.job_filter import JobFilter
@@ -80,8 +82,9 @@ class StoredJobs:
     """The stored jobs of an application: `app.jobs`.
 
     The methods that change jobs take one job by its `id`, or all that match every given filter, oldest
-    first. They join your transaction as an enqueue does. Without one, they commit after every 200 jobs. An id can also
-    be a string of digits, such as that of a Django task's result. The methods that read see only committed jobs.
+    first. They refuse None as an id or a filter. They join your transaction as an enqueue does. Without one, they
+    commit after every 200 jobs. An id can also be a string of digits, such as that of a Django task's result. The
+    methods that read see only committed jobs.
     """
 
     def __init__(self, app: AppView) -> None:
@@ -225,7 +228,7 @@ class StoredJobs:
 
     def replay(
         self,
-        id: int | str | None = None,
+        id: int | str | EllipsisType = ...,
         *,
         runnable: bool = False,
         restart: bool = False,
@@ -258,7 +261,7 @@ class StoredJobs:
             none comes, they are blocked again.
 
         Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            ArgumentError: An option is invalid, the id or a filter is None, or there are both or neither.
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
@@ -269,7 +272,7 @@ class StoredJobs:
 
     async def areplay(
         self,
-        id: int | str | None = None,
+        id: int | str | EllipsisType = ...,
         *,
         runnable: bool = False,
         restart: bool = False,
@@ -282,7 +285,7 @@ class StoredJobs:
         )
 
     def purge(
-        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """Delete dead and blocked jobs, except those with outstanding compensations, and the compensations' own.
 
@@ -295,20 +298,20 @@ class StoredJobs:
             The `count` of purged jobs.
 
         Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            ArgumentError: An option is invalid, the id or a filter is None, or there are both or neither.
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it.
         """
         return self._change(Action.PURGE, id, **options).run(connection, "jobs.purge")
 
     async def apurge(
-        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`purge` for async code, with the same arguments, result and errors."""
         return await self._change(Action.PURGE, id, **options).arun(connection, "jobs.apurge")
 
     def run_now(
-        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """Make scheduled and retrying jobs due now. They keep their attempt counts.
 
@@ -323,20 +326,20 @@ class StoredJobs:
             The `count` of jobs that were made due.
 
         Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            ArgumentError: An option is invalid, the id or a filter is None, or there are both or neither.
             NotFound: There is no job with this `id`.
             InvalidState: The job with this `id` isn't pending, or is due already.
         """
         return self._change(Action.RUN_NOW, id, **options).run(connection, "jobs.run_now")
 
     async def arun_now(
-        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`run_now` for async code, with the same arguments, result and errors."""
         return await self._change(Action.RUN_NOW, id, **options).arun(connection, "jobs.arun_now")
 
     def update(
-        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[UpdateOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Sync | None = None, **options: Unpack[UpdateOptions]
     ) -> None:
         """Reschedule a pending job, or change its priority. It keeps its id, key and attempt count.
 
@@ -346,7 +349,7 @@ class StoredJobs:
             **options: `run_at` or `delay`, `priority`, and the other options of `UpdateOptions`.
 
         Raises:
-            ArgumentError: An option is invalid, or there is nothing to change.
+            ArgumentError: An option is invalid, the id, `key` or `job` is None, or there is nothing to change.
             NotFound: There is no job with this `id`, or no pending or running one with this `key`.
             InvalidState: The job isn't pending, or is debounced. A new time is also refused if the job waits in a step,
                 or would expire before then.
@@ -354,13 +357,13 @@ class StoredJobs:
         self._update(id, **options).run(connection, "jobs.update")
 
     async def aupdate(
-        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[UpdateOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Async | None = None, **options: Unpack[UpdateOptions]
     ) -> None:
         """`update` for async code, with the same arguments and errors."""
         await self._update(id, **options).arun(connection, "jobs.aupdate")
 
     def rerun(
-        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """Run succeeded jobs again, as new jobs that are due now and belong to no batch.
 
@@ -376,7 +379,7 @@ class StoredJobs:
             What `replay` returns. `new_ids` has the ids of the new jobs.
 
         Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            ArgumentError: An option is invalid, the id or a filter is None, or there are both or neither.
             NotFound: There is no job with this `id`.
             InvalidState: The job with this `id` hasn't succeeded, or has `drop_arguments`. A filter skips such jobs.
             KeyTaken: Another active job has the key of the job with this `id`.
@@ -384,7 +387,7 @@ class StoredJobs:
         return self._change(Action.RERUN, id, **options).run(connection, "jobs.rerun")
 
     async def arerun(
-        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
         """`rerun` for async code, with the same arguments, result and errors."""
         return await self._change(Action.RERUN, id, **options).arun(connection, "jobs.arerun")
@@ -394,7 +397,7 @@ class StoredJobs:
     @overload
     def cancel(self, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> BulkResult: ...
     def cancel(
-        self, id: int | str | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> State | BulkResult:
         """Cancel pending and running jobs.
 
@@ -422,7 +425,7 @@ class StoredJobs:
             Otherwise a `BulkResult` that counts the changed jobs. One whose row is locked counts as running.
 
         Raises:
-            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            ArgumentError: An option is invalid, the id or a filter is None, or there are both or neither.
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it, or it is a compensation, or it has
                 passed its point of no return, or a live worker has abandoned its handler. With `force`, another
@@ -437,7 +440,7 @@ class StoredJobs:
     @overload
     async def acancel(self, *, connection: Async | None = None, **options: Unpack[ChangeOptions]) -> BulkResult: ...
     async def acancel(
-        self, id: int | str | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+        self, id: int | str | EllipsisType = ..., *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> State | BulkResult:
         """`cancel` for async code, with the same arguments, result and errors."""
         return await self._change(Action.CANCEL, id, **options).arun(connection, "jobs.acancel")
@@ -449,10 +452,10 @@ class StoredJobs:
 
     def _update(
         self,
-        id: int | str | None,
+        id: int | str | EllipsisType,
         *,
-        key: str | None = None,
-        job: str | None = None,
+        key: str | EllipsisType = ...,
+        job: str | EllipsisType = ...,
         run_at: datetime | None = None,
         delay: Duration | None = None,
         priority: int | None = None,
@@ -460,18 +463,20 @@ class StoredJobs:
         database: str | None = None,
         detached: bool = False,
     ) -> Write[BulkResult]:
+        refuse_none("update", {"id": id, "key": key, "job": job})
         new = read_options({"run_at": run_at, "delay": delay, "priority": priority}, max_timeout=timedelta.max)
         if not new:
             raise ArgumentError("There is nothing to update. Pass a new time, a delay or a priority.")
-        if (id is None) is (key is None) or (key is None and job is not None):
+        if (id is ...) is (key is ...) or (key is ... and job is not ...):
             raise ArgumentError("update() changes one job. Pass either its id, or key= with an optional job=.")
         db = self._database(database)
         by = checked_by(by)
 
         def operation() -> Operation[BulkResult]:
-            found = (
-                (yield from find_one(db, checked_filter(self._app, job=job, key=key))) if id is None else checked_id(id)
-            )
+            if key is ...:
+                found = checked_id(cast("int | str", id))
+            else:
+                found = yield from find_one(db, checked_filter(self._app, job=None if job is ... else job, key=key))
             return (yield from bulk.one(Update(db, **new), found, by=by, **new))
 
         return Write(self._app._binding, db, operation(), detached)
@@ -493,12 +498,12 @@ class StoredJobs:
     def _change(
         self,
         action: Action,
-        id: int | str | None,
+        id: int | str | EllipsisType,
         *,
         runnable: bool = False,
         restart: bool = False,
         force: bool = False,
-        ids: Collection[int | str] | None = None,
+        ids: Collection[int | str] | EllipsisType = ...,
         limit: int | None = None,
         dry_run: bool = False,
         progress: ProgressCallback | None = None,
@@ -509,7 +514,10 @@ class StoredJobs:
     ) -> Write[Any]:
         """Check the options that all changes share."""
         db = self._database(database)
-        wanted = replace(checked_filter(self._app, **filter), ids=checked_ids(ids))
+        wanted = checked_filter(self._app, **filter)
+        refuse_none(action, {"id": id, "ids": ids, **filter})
+        if ids is not ...:
+            wanted = replace(wanted, ids=checked_ids(ids))
         by = checked_by(by)
         limit = checked_max(limit)
         if progress is not None and not callable(progress):
@@ -517,13 +525,12 @@ class StoredJobs:
                 f"`progress` is {short_repr(progress)}. Pass a function that takes the number of changed jobs."
             )
         _check_replay_options(action, runnable=runnable, restart=restart, force=force)
-        if id is not None and (wanted != Filter() or limit is not None):
+        if id is not ... and (wanted != Filter() or limit is not None):
             raise ArgumentError(
                 f"{action}() takes either an id or filters and a limit, but it got both. Leave out the id "
                 f"({short_repr(id)}) or the rest."
             )
-        if id is None and wanted == Filter() and not runnable:
-            # An accidental `id=None` must not select all jobs.
+        if id is ... and wanted == Filter() and not runnable:
             state = State.PENDING if action is Action.CANCEL else (_CHANGES | _REQUEUES)[action].states[0]
             raise ArgumentError(
                 f"{action}() needs an id or a filter. To select all {state} jobs, pass state={state.value!r}."
@@ -538,13 +545,13 @@ class StoredJobs:
 
         write = partial(Write[Any], self._app._binding, db, detached=detached, has_changed=has_changed)
         if action is Action.CANCEL:
-            if id is None:
+            if id is ...:
                 return write(
                     cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, force=force, progress=progress)
                 )
             return write(cancel_one(db, checked_id(id), by=by, dry_run=dry_run, force=force))
         changing = self._changing(action, db, wanted, runnable=runnable, restart=restart, force=force)
-        if id is None:
+        if id is ...:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:
             operation = bulk.one(changing, checked_id(id), dry_run=dry_run, by=by)

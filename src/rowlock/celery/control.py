@@ -57,11 +57,11 @@ class Control(control.Control):
         signal = _terminating_signal(command, arguments)
         match command:
             case "revoke" | "terminate":
-                task_ids = maybe_list(arguments["task_id"]) or ()
-                revocations.revoke(filter(None, task_ids), signal=signal)
+                revocations.revoke(filter(None, _values(arguments["task_id"], "a task's id")), signal=signal)
                 return lambda _: {"ok": f"tasks {arguments['task_id']} flagged as revoked"}
             case "revoke_by_stamped_headers":
-                revocations.revoke_stamps(arguments["headers"], signal=signal)
+                stamps = {name: _values(given, f"the stamp {name!r}") for name, given in arguments["headers"].items()}
+                revocations.revoke_stamps(stamps, signal=signal)
                 rest = ", but not terminated" if signal is None else ""
                 return lambda _: {"ok": f"headers {arguments['headers']} flagged as revoked{rest}"}
             case _:
@@ -139,6 +139,14 @@ class Control(control.Control):
                     },
                     "worker_pid": None,
                 }
+
+
+def _values(given: object, what: str) -> list[Any]:
+    """Return the one value or the several that select the tasks to revoke. Raises `ArgumentError` for a None."""
+    values = [None] if given is None else list(maybe_list(given))
+    if None in values:
+        raise ArgumentError(f"Nothing was revoked, because {what} is None. Pass a value, or leave it out.")
+    return values
 
 
 def _terminating_signal(command: str, arguments: dict[str, Any]) -> str | int | None:

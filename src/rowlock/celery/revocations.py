@@ -20,6 +20,7 @@ from rowlock.celery.message import Stored, hostname
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.task_jobs import TaskJobs
 from rowlock.errors import DatabaseUnavailable, InvalidState, NotFound
+from rowlock.types import JobFilter
 
 REMEMBER = "rowlock.celery.remember_revoked"
 ANNOUNCE = "rowlock.celery.announce_revoked"
@@ -151,10 +152,9 @@ class Revocations:
         if signal is not None:  # first, because the worker reads it when it sees the cancel
             announce.using(key=str(record.id), delay=1).enqueue(record.id, signal)
         # The job may have moved meanwhile. A signal stops it in any state, and a plain revoke only before its start.
-        state = State.PENDING if signal is None else None
-        if not self.jobs.app.jobs.cancel(
-            ids=[record.id], state=state, detached=self._publisher.is_detached(), by="celery"
-        ).count:
+        only: JobFilter = {"state": State.PENDING} if signal is None else {}
+        detached = self._publisher.is_detached()
+        if not self.jobs.app.jobs.cancel(ids=[record.id], detached=detached, by="celery", **only).count:
             return False
         if signal is None:
             self._mark_unless_started(task_id, announce.enqueue(record.id).id)  # at once, as all slots may be busy

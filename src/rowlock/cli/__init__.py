@@ -8,10 +8,16 @@ from collections.abc import Sequence
 from rowlock.worker.process.signals import SIGNALS
 
 
+def is_run(arguments: Sequence[str]) -> bool:
+    """Return whether these are the arguments of `rowlock run`, and not those of `rowlock schedules run`, say."""
+    words = [each for each in arguments if not each.startswith("-")]  # no option before the command takes a value
+    return words[:1] == ["run"]
+
+
 def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") -> None:
     """Run the command with these arguments, or those of the process. Raises SystemExit with its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
-    if "run" in given:  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
+    if is_run(given):  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
         SIGNALS.install()  # install early, so that a signal during the imports also exits cleanly
 
     from rowlock.cli import error_exit

@@ -73,9 +73,10 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:  # only `replay` takes these
                 method = partial(method, runnable=runnable, restart=restart)
-            run = partial(method, id, by=by, detached=True, force=force, **filter)
-
             by_filter = id is None
+            selection = filter if by_filter else {"id": id}
+            run = partial(method, by=by, detached=True, force=force, **selection)
+
             if not by_filter and verb == "cancel":  # this returns the job's new state, and no counts
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
                 _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
@@ -199,6 +200,8 @@ rerun = _command(
 
 def named(first: str | None, second: str | None) -> tuple[int | None, str | None]:
     """Return the ID and the application of `[ID] [APP]`, where either may be missing. Raises CommandError."""
+    if first == "":  # an unset variable of the shell
+        raise CommandError("The first argument is empty. Pass a job ID, or leave it out.")
     if first is None or (second is None and not first.isdecimal()):
         return None, first
     number = int(first[:20]) if first.isdecimal() else 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
+from types import EllipsisType
 from typing import Any, Self, TypeVar
 
 from asgiref.sync import sync_to_async
@@ -68,7 +69,9 @@ class Task(_BaseTask):
         """Return a validated call for `app.enqueue_many`, `app.batch` or a schedule. Raises as `enqueue` does."""
         return self.get_backend().prepare(self, args, kwargs)
 
-    def signal(self, signal: Signal[T], value: T, *, id: int | str | None = None, dedupe: str | None = None) -> int:
+    def signal(
+        self, signal: Signal[T], value: T, *, id: int | str | EllipsisType = ..., dedupe: str | None = None
+    ) -> int:
         """Send a value to a task that waits for it: `fulfil.using(key="order:7").signal(approval, True)`.
 
         It commits and rolls back with `atomic()`. Arguments, result and errors are those of `job.signal`, and `id`
@@ -77,7 +80,7 @@ class Task(_BaseTask):
         return self.get_backend().receiver(self).signal(signal, value, id=id, dedupe=dedupe)
 
     async def asignal(
-        self, signal: Signal[T], value: T, *, id: int | str | None = None, dedupe: str | None = None
+        self, signal: Signal[T], value: T, *, id: int | str | EllipsisType = ..., dedupe: str | None = None
     ) -> int:
         """`signal` for async code, with the same arguments, result and errors."""
         return await sync_to_async(self.signal)(signal, value, id=id, dedupe=dedupe)

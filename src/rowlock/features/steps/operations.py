@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.admin.filters import checked_by, checked_id, checked_timeout
+from rowlock.admin.filters import checked_by, checked_id, checked_timeout, refuse_none
 from rowlock.errors import ArgumentError, CorruptPayload, NotFound
 from rowlock.features.steps import sql
 from rowlock.features.steps.application import StepsApp
@@ -178,13 +179,14 @@ class Steps:
         options: CallOptions,
         signal: Signal[Any],
         value: object,
-        id: int | None,
+        id: int | EllipsisType,
         dedupe: str | None,
     ) -> Write[int]:
         """Check a signal, and return the write that sends it."""
         encoded = encode_signal(signal, value, self._app.settings.job.payload_max)
         dedupe = _checked_dedupe(dedupe)
-        receiver = _key_or_id(job, options.fields.get("key"), id, "signal")
+        refuse_none("signal", {"id": id})
+        receiver = _key_or_id(job, options.fields.get("key"), None if id is ... else id, "signal")
         db = self._app._database_of(job, options.schema)
 
         def operation() -> Operation[int]:

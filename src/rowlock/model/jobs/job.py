@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from datetime import timedelta
 from functools import cached_property
 from pathlib import PurePath
+from types import EllipsisType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -321,7 +322,7 @@ class ConfiguredJob(Generic[P, H]):
             self._prepare_many(items, connection, detached, options), connection=connection
         )
 
-    def signal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
+    def signal(self, signal: Signal[In], value: In, *, id: int | EllipsisType = ..., dedupe: str | None = None) -> int:
         """Send a value to a job that waits for it: `fulfil.using(session, key="order:7").signal(approval, True)`.
 
         The signal joins the transaction that an enqueue would join. It is kept until a `ctx.wait_signal` takes it, so
@@ -341,12 +342,14 @@ class ConfiguredJob(Generic[P, H]):
             NotFound: No job with this key is pending, running, or a dead or blocked saga. Or the job with this id
                 is gone or has succeeded. Or the job has begun to compensate.
             EncodeError: The value doesn't fit the signal's type. Nothing is written.
-            ArgumentError: Both or neither of a key and an id are given, or an argument is invalid.
+            ArgumentError: Both or neither of a key and an id are given, the id is None, or an argument is invalid.
             RowlockError: The errors of `enqueue` that are about the connection.
         """
         return self._app().steps._send(self._job, self._call_options, signal, value, id, dedupe)  # noqa: SLF001
 
-    async def asignal(self, signal: Signal[In], value: In, *, id: int | None = None, dedupe: str | None = None) -> int:
+    async def asignal(
+        self, signal: Signal[In], value: In, *, id: int | EllipsisType = ..., dedupe: str | None = None
+    ) -> int:
         """`signal` for async code, with the same arguments, result and errors."""
         return await self._app().steps._asend(self._job, self._call_options, signal, value, id, dedupe)  # noqa: SLF001
 

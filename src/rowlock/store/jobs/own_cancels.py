@@ -130,7 +130,7 @@ class ReplacementGuard:
         """Raise `InvalidState` for a lost replacement, as far as this connection can see."""
         duplicates = _duplicates(jobs)
         _refuse_uncommitted(self._hidden(duplicates))
-        _refuse_stopping(_stopping_or_ended(conn, self.db, self._remembered(duplicates)))
+        _refuse_stopping(stopping_or_ended(conn, self.db, self._remembered(duplicates)))
 
     def check_joined(self, jobs: Jobs) -> Operation[None]:
         """`check` in a caller's transaction, whose snapshot may hide a committed cancel."""
@@ -141,7 +141,7 @@ class ReplacementGuard:
         seen = yield DbCall(lambda conn: _stopping(conn, self.db, duplicates))
         if not (suspects := seen | remembered):
             return
-        committed = yield DbCall(lambda conn: _stopping_or_ended(conn, self.db, suspects), On.OUTSIDE_SNAPSHOT)
+        committed = yield DbCall(lambda conn: stopping_or_ended(conn, self.db, suspects), On.OUTSIDE_SNAPSHOT)
         # A cancel that only the caller can see is its own. This also holds in a plain driver's transaction.
         _refuse_stopping((seen - committed) | (committed & remembered))
 
@@ -168,7 +168,7 @@ def _stopping(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int
     return {*requested, *sagas.among(conn, db, sorted(ids), [Compensation.RUNNING])}
 
 
-def _stopping_or_ended(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
+def stopping_or_ended(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     """Return `_stopping`, and the jobs that have ended since the enqueue found them."""
     if not ids:
         return set()
@@ -186,7 +186,8 @@ def _refuse_stopping(ids: set[int]) -> None:
         raise InvalidState(
             f"Nothing was enqueued. You have cancelled job {min(ids)}, but it keeps its key until it has stopped and "
             'finished any compensations. Use a key for each version, such as "order:7:v2". If the new job needs no '
-            'signal, cancel or result until the old one has ended, you can add debounce="1ms" instead.'
+            'signal, cancel or result until the old one has ended, you can add debounce="1ms" instead. '
+            "If you try again, repeat the cancel by key first. Otherwise the enqueue can be dropped as a duplicate."
         )
 
 

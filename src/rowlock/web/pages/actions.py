@@ -14,7 +14,7 @@ from rowlock.admin.filters import checked_filter
 from rowlock.admin.schemas.sums import sum_results
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.features.debounce.successors import cancel_notice
-from rowlock.model.admin.job_filter import JobFilter
+from rowlock.model.admin.job_filter import FILTERS, JobFilter
 from rowlock.model.attempts.settlement import Ending, Phase, State
 from rowlock.model.helpers.validation import with_stop
 from rowlock.store.admin.bulk import BulkResult
@@ -55,6 +55,15 @@ def _action(page: PageContext) -> str:
     return action
 
 
+def _filter_of_change(page: PageContext) -> JobFilter:
+    """Return the request's filter. A list ignores an empty one, but a change would then reach more jobs."""
+    filter = job_filter(page)
+    for name in FILTERS:
+        if page.params(name) and name not in filter:
+            raise HTTPException(400, f'The filter "{name}" is empty. Add a value to the link, or leave the filter out.')
+    return filter
+
+
 def preview(page: PageContext) -> Response:
     """Show how many jobs an action would change, and ask for confirmation."""
     if not page.access.act:
@@ -63,7 +72,7 @@ def preview(page: PageContext) -> Response:
         )
     action = _action(page)
     chosen = page.selected_ids()
-    filter = job_filter(page)
+    filter = _filter_of_change(page)
     max_jobs = MAX_IDS if action == "purge" else MAX_CHANGED
     found: dict[str, list[int]] = {}
 
@@ -108,12 +117,13 @@ def _changeable(
             )
         if not ids:
             return BulkResult(0, 0)
-    return _method(page, action)(ids=ids, dry_run=True, limit=limit, database=database, **filter)
+    selection = filter if ids is None else {"ids": ids, **filter}
+    return _method(page, action)(dry_run=True, limit=limit, database=database, **selection)
 
 
 def _change_previewed(page: PageContext, action: str, previewed: dict[str, list[int]]) -> Response:
     """Apply the action to the next chunk of previewed jobs. If more remain, show a progress form that continues."""
-    filter = job_filter(page)
+    filter = _filter_of_change(page)
     method = _method(page, action)
     changed, skipped = (whole_number(page.param(name)) or 0 for name in ("changed", "skipped"))
     ids, rest = split({page.checked_schema(name): own for name, own in previewed.items()}, MAX_CHANGED)

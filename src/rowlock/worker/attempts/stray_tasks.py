@@ -120,8 +120,14 @@ class _Factory:
     def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> Any:
         context: contextvars.Context | None = options.get("context")
         attempt = current.get() if context is None else context.get(current)
-        if attempt is not None and asyncio.iscoroutine(coro):
-            coro = _contained(coro, attempt)
+        if attempt is None or not asyncio.iscoroutine(coro):
+            return self._create(loop, coro, options)
+        task = self._create(loop, _contained(coro, attempt), options)
+        # If the task is cancelled before its start, the wrapper never awaits the coroutine, and Python would warn.
+        task.add_done_callback(lambda _: coro.close())
+        return task
+
+    def _create(self, loop: asyncio.AbstractEventLoop, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         if self.previous is not None:
             return self.previous(loop, coro, **options)
         return asyncio.Task(coro, loop=loop, **options)

@@ -60,10 +60,14 @@ def main(number: int) -> None:
     # Subprocesses must not inherit the socket, or the worker wouldn't notice this process dying.
     worker.set_inheritable(False)
     close_in_forks(number)
-    # systemd signals every process of a service. The worker decides how long the handler may go on.
+    _ignore_shutdown_signals()
+    HandlerLoop(worker).serve()
+
+
+def _ignore_shutdown_signals() -> None:
+    """Let the worker decide how long the handler may go on. systemd signals every process of a service."""
     ignore_signal(signal.SIGTERM)
     ignore_signal(signal.SIGINT)
-    HandlerLoop(worker).serve()
 
 
 class HandlerLoop:
@@ -100,6 +104,7 @@ class HandlerLoop:
                 reference.resolve(module)
         for app in dict.fromkeys(group.app for group in registered_groups() if group.app is not None):
             cast("AppView", app).load()
+        _ignore_shutdown_signals()  # again, because the imports may have set handlers
         log_fields.install()
         root = logging.getLogger()
         if not root.handlers:  # otherwise the application configures logging itself

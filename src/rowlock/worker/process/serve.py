@@ -93,6 +93,7 @@ async def run(
                 idle = asked == "api"
                 try:
                     await live.unless_stopped(startup.prepare(app, worker, wait=wait, dead=dead, idle=idle))
+                    SIGNALS.install()  # a module that was included by name, or a start hook, may have set a handler
                     if not live.stopped.is_set():
                         drained = await _serve(app, live, None if idle else worker, burst=burst)
                 finally:

@@ -36,7 +36,6 @@ class Signals:
     """
 
     def __init__(self) -> None:
-        self.installed = False
         self._is_supervised = False
         """Whether a supervisor runs this process.
 
@@ -54,10 +53,10 @@ class Signals:
         self._is_supervised = supervised
 
     def install(self) -> None:
-        """Handle both signals. Call this on the main thread. A second call does nothing."""
-        if self.installed:
-            return
-        self.installed = True
+        """Handle both signals. Call this on the main thread. Call it again after the application's imports.
+
+        Those may have set a handler of their own, which would prevent a graceful shutdown.
+        """
         for number in HANDLED:
             handle_signal(number, self._handle)
 

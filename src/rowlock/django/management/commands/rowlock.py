@@ -53,7 +53,7 @@ class Command(BaseCommand):
 
 def _main(arguments: list[str]) -> None:
     os.environ[VARIABLE] = "rowlock.django.entry:load()"
-    if "run" in arguments:  # supervised workers don't start through manage.py, which puts the project on the path
+    if cli.is_run(arguments):  # supervised workers don't start through manage.py, which puts the project on the path
         inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         os.environ["PYTHONPATH"] = os.pathsep.join(
             path for path in map(str, sys.path) if path in inherited or not is_library(path)
