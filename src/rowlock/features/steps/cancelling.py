@@ -77,6 +77,14 @@ def cancel_children(conn: Connection, db: Database, parent: Parent, after: int) 
     return CancelledPage(None, is_done=True)
 
 
+def cancel_before_restart(conn: Connection, db: Database, ids: Sequence[int]) -> None:
+    """Cancel these jobs' children in the open transaction. After a restart, no step would lead to them."""
+    for parent in failed_batches(conn, db, ids):
+        after = 0
+        while after is not None:
+            after = _cancel_page(conn, db, parent, after).after
+
+
 class _Page(NamedTuple):
     ids: list[int]
     """The parent's own children that haven't succeeded."""

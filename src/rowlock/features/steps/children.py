@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from rowlock.model.jobs.calls import shared_connection
 from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.jobs.job import Call, Job
 from rowlock.store import schema
+from rowlock.store.admin import orphans
 from rowlock.store.admin.bulk import BATCH
 from rowlock.store.admin.replay import Replay
 from rowlock.store.connections.database import Database
@@ -28,6 +30,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import follow_ups
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.enqueue import check_order, write_in_transaction
+from rowlock.store.jobs.own_cancels import stopping_or_ended
 from rowlock.store.jobs.sagas import IS_CLOSED
 from rowlock.store.sql_context import now_in_sql
 from rowlock.store.types import Claimed, as_str, uncached
@@ -53,7 +56,11 @@ class Member(NamedTuple):
 
 
 class StillCancelling(Exception):  # noqa: N818 - a state, not a bug
-    """The children can't be replayed yet, because the cancel of one is still under way."""
+    """The children can't be started or replayed yet, because the cancel of one is still under way."""
+
+    def __init__(self, ids: Collection[int] = ()) -> None:
+        self.ids = ids
+        """The jobs that have the keys of new children."""
 
 
 def check(app: StepsApp, db: Database, calls: Sequence[Call]) -> None:
@@ -72,7 +79,19 @@ def check(app: StepsApp, db: Database, calls: Sequence[Call]) -> None:
 
 
 def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
-    """Write a batch, its jobs and the parent's checkpoint together. Raises `LeaseLost` or `StepError`."""
+    """Write a batch, its jobs and the parent's checkpoint together.
+
+    Raises `LeaseLost`, `StepError`, or `StillCancelling` while a job that is being cancelled has a child's key.
+    """
+    try:
+        return _start(conn, db, parent, step, calls)
+    except StillCancelling as error:
+        if not orphans.cancel(conn, db, error.ids):
+            raise
+    return _start(conn, db, parent, step, calls)  # a pending orphan has freed its key at once
+
+
+def _start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, calls: Calls) -> Started:
     with db.transaction(conn):
         batch = new_batch(conn, db, parent.id, parent.job)
         try:
@@ -88,9 +107,23 @@ def start(conn: Connection, db: Database, parent: Claimed, step: Checkpoint, cal
                 f"Step {step.name!r}: a child has this job's key, so the job would wait for itself. Use another key "
                 "for the child."
             )
+        if doomed := _doomed_duplicates(conn, db, batch, chain.from_iterable(results.values())):
+            raise StillCancelling(doomed)
         step = step._replace(value=Children([job.name for job in numbers], children, {}).encode(), batch=batch.id)
         sql.save(conn, db, parent, step)  # last, because its lock delays the renewal of the lease
     return Started(step, requests, results)
+
+
+def _doomed_duplicates(conn: Connection, db: Database, batch: Batch, enqueued: Iterable[Enqueued]) -> set[int]:
+    """Return the existing jobs that a new batch must not adopt, because they are orphans or are being cancelled.
+
+    Adopting an orphan would let it run after all, with the arguments of the parent that gave it up.
+    """
+    duplicates = {each.id for each in enqueued if not each.created and each.state is not State.SUCCEEDED}
+    doomed = duplicates & orphans.find(conn, db, duplicates, ignored_batch=batch.id).keys()
+    for part in batched(sorted(duplicates), BATCH):  # second, because a worker may cancel an orphan meanwhile
+        doomed |= stopping_or_ended(conn, db, part)
+    return doomed
 
 
 def _requests(conn: Connection, parent: int, batch: Batch, calls: Calls) -> dict[Job[Any, Any], list[EnqueueRequest]]:

@@ -10,7 +10,15 @@ from sqlalchemy import ColumnElement, Table, and_, select
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.steps import continuation, inspection, ordered_locks, outstanding_compensations, sql, waking
+from rowlock.features.steps import (
+    cancelling,
+    continuation,
+    inspection,
+    ordered_locks,
+    outstanding_compensations,
+    sql,
+    waking,
+)
 from rowlock.features.steps.rows import ROW_FORMAT, SIGNAL_FORMAT, START
 from rowlock.model.admin.problems import Problem
 from rowlock.model.attempts.settlement import State
@@ -60,6 +68,7 @@ class StepsFeature(Feature):
         self, conn: Connection, db: SqlContext, job_ids: Sequence[int], *, restart: bool, force: bool
     ) -> None:
         if restart:
+            cancelling.cancel_before_restart(conn, cast("Database", db), job_ids)
             continuation.restart(conn, db, job_ids)
         else:
             sql.replay_failures(conn, db, job_ids, force=force)
@@ -94,8 +103,11 @@ class StepsFeature(Feature):
             woke_recently = (job.claimed_at > cutoff) | (job.finished_at > cutoff)
             # It may have no saved step, if it has only set a deadline, or has continued as new.
             kept.append(and_(job.checkpoint_at.is_not(None) | job.run_number.is_not(None), woke_recently))
+            # Without its cancelled parent, a job that joined the batch after the cancel would run when it is due.
+            batch = schema.batch.c
+            has_open_batch = select(batch.id).where(batch.id == step.batch_id, batch.ended_at.is_(None)).exists()
             conditions = [
-                (step.job_id == job.id, woke_recently),
+                (step.job_id == job.id, woke_recently | has_open_batch),
                 (member.job_id == job.id, step.batch_id == member.batch_id),
             ]
         elif table is schema.result:

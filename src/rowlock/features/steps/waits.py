@@ -30,7 +30,7 @@ from rowlock.worker.registry import KnownVersions
 
 MAX_CHILDREN = 100_000
 CANCEL_POLL = timedelta(seconds=2)
-"""How often a replayed parent checks whether its cancelled children have stopped."""
+"""How often a parent checks whether the cancelled jobs have stopped that it must replay, or whose keys it needs."""
 _UNFINISHED = {State.PENDING, State.RUNNING, State.BLOCKED}
 _OVER = {StepStatus.DONE, StepStatus.FAILED}
 
@@ -196,9 +196,12 @@ class Waiting:
         journal.check_size(self._name, "")
         parameters = {job._definition.parameters for job, _ in calls}
         yield from save_for_enqueue(db, {each.fingerprint: each.schema for each in parameters}, None)
-        started: children.Started = yield on_own_connection(
-            lambda conn: children.start(conn, db, journal.record, step, calls)
-        )
+        try:
+            started: children.Started = yield on_own_connection(
+                lambda conn: children.start(conn, db, journal.record, step, calls)
+            )
+        except children.StillCancelling:
+            self._leave(step, CANCEL_POLL)
         journal.saved(started.step)
         for job, results in started.results.items():
             self._app._enqueued(db, job, started.requests[job], results)

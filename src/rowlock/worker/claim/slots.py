@@ -44,6 +44,8 @@ from rowlock.worker.state.resources import WorkerResources
 
 STILL_RUNNING_DELAY_MS = 1_000
 """The requeue delay for a record whose previous attempt is still running in this process."""
+ORPHAN_CHECK_DELAY_MS = 1_000
+"""The requeue delay for a job whose parents couldn't be read. The jobs behind it go on meanwhile."""
 SHORT_S = 0.001
 """The threshold for a short handler, one that finishes faster than a claim query."""
 SHORT_IN_PROCESS_S = 0.005
@@ -202,6 +204,9 @@ class Slots:
         series = attempt.series
         if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
+            return False
+        if record.may_be_orphan:
+            self._release(attempt, ORPHAN_CHECK_DELAY_MS)
             return False
         if self.resources.draining or not self.share.admit():
             self._release(attempt)

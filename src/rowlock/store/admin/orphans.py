@@ -1,0 +1,125 @@
+"""Find and cancel orphans: the children whose parents have all given up.
+
+A worker passes a cancel on to the children only later, after a follow-up. It may claim a child first, and a running
+child can add more jobs to its batch. So whoever is about to start or to adopt a child asks here. Nothing is locked
+unless there is an orphan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import Compensation
+from rowlock.model.helpers.batched import batched
+from rowlock.store.admin.audit import AuditContext
+from rowlock.store.admin.cancel import cancel_or_request
+from rowlock.store.admin.records import Filter
+from rowlock.store.connections.database import Database
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs import sagas
+from rowlock.store.jobs.transitions import ACTIVE, GIVEN_UP
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import uncached
+
+MAX_GENERATIONS = 20
+"""How many generations of ancestors are read. Each costs a statement, and a recursive workflow can have thousands."""
+Waits = dict[int, list[Any]]
+"""For each child, one row for each batch that waits for it. The row describes that batch's parent, too."""
+
+
+def cancel(conn: Connection, db: Database, ids: Collection[int]) -> set[int]:
+    """Cancel the orphans among these jobs, and return them. A running one gets a cancel request.
+
+    The orphans between them and the job that gave up are cancelled, too. A replay only runs cancelled children again,
+    so such an ancestor would otherwise go on, and fail because of its cancelled child.
+    """
+    orphans = find(conn, db, ids)
+    active = [id for id in sorted(orphans) if orphans[id] in ACTIVE]
+    for part in batched(active, db.dialect.max_batch):
+        states = {id: orphans[id] for id in part}
+        with db.transaction(conn):
+            cancel_or_request(conn, db, states, AuditContext({"orphans": True}, None), None, Filter())
+    return orphans.keys() & ids
+
+
+def find(conn: Connection, db: SqlContext, ids: Collection[int], ignored_batch: int | None = None) -> dict[int, str]:
+    """Return the state of each orphan among these jobs and their ancestors. This takes one read for each generation."""
+    waits: Waits = {}
+    seen: set[int] = set()
+    generation = set(ids)
+    for _ in range(MAX_GENERATIONS):
+        seen |= generation
+        rows = [row for row in _batches_of(conn, db, generation) if _still_waits(row) and row.batch_id != ignored_batch]
+        for row in rows:
+            waits.setdefault(row.job_id, []).append(row)
+        parents = {row.parent_id for row in rows if row.parent_is_member and not _has_given_up(row)}
+        generation = parents - seen  # keys can make a cycle
+
+    orphans = _unwanted(waits, _past_deadline(conn, db, waits))
+    return {id: waits[id][0].state for id in orphans}
+
+
+def _batches_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> list[Any]:
+    """Return a row for each batch of those of the jobs that were created as children, and can be cancelled."""
+    rows: list[Any] = []
+    for part in batched(sorted(ids), db.dialect.max_batch):
+        # Select `ended_at`. In the WHERE clause, it could make the optimizer read all open batches.
+        statement = f"""
+SELECT m.job_id, m.batch_id, m.added_by_id, j.state, b.ended_at, s.kind AS step_kind, s.status AS step_status,
+       p.id AS parent_id, p.state AS parent_state, p.compensation AS parent_compensation,
+       p.batch_id IS NOT NULL AS parent_is_member,
+       p.checkpoint_at IS NOT NULL AND p.expires_at <= {db.dialect.scan_now(db)} AS parent_is_overdue,
+       (SELECT count(*) FROM rowlock_cancel k WHERE k.job_id = b.parent_id) AS parent_requests
+  FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id JOIN rowlock_batch b ON b.id = m.batch_id
+  LEFT JOIN rowlock_step s ON s.batch_id = b.id LEFT JOIN rowlock_job p ON p.id = b.parent_id
+ WHERE m.job_id {db.dialect.in_ids(part)} AND coalesce(j.compensation, '') <> '{Compensation.PAST_POINT}'
+   AND (SELECT c.parent_id FROM rowlock_batch c WHERE c.id = j.batch_id) IS NOT NULL"""
+        rows += fetch(conn, uncached(statement), db.now_params())
+    return rows
+
+
+def _still_waits(row: Any) -> bool:
+    """Return whether a batch has a say about its member.
+
+    Once a cancel has reached all children, their step is `again`. A child that is active after that was replayed alone,
+    or is wanted elsewhere. But the cancel may have missed a job that another child has added.
+    """
+    was_cancelled = row.step_kind == "children" and row.step_status == "again" and row.added_by_id is None
+    return row.ended_at is None and not was_cancelled
+
+
+def _can_be_given_up(row: Any) -> bool:
+    """Return False for a batch that has a callback, has lost its parent to a purge, or runs a compensation."""
+    return row.parent_id is not None and row.step_kind != "compensation"
+
+
+def _has_given_up(row: Any) -> bool:
+    """Return whether a batch's parent is cancelled or about to be, compensates, or was restarted."""
+    was_restarted = row.step_kind is None
+    can_be_cancelled = row.parent_state in ACTIVE and row.parent_compensation != Compensation.PAST_POINT
+    is_cancelled = row.parent_state == State.CANCELLED or (can_be_cancelled and row.parent_requests > 0)
+    return was_restarted or is_cancelled or row.parent_compensation in GIVEN_UP
+
+
+def _past_deadline(conn: Connection, db: SqlContext, waits: Waits) -> set[int]:
+    """Return the parents that their deadline is about to cancel. See `store/jobs/deadlines.py`."""
+    rows = [row for of_job in waits.values() for row in of_job]
+    overdue = {row.parent_id for row in rows if row.parent_is_overdue and row.parent_state in ACTIVE}
+    return overdue - sagas.held_up_by_descendant(conn, db, overdue)
+
+
+def _unwanted(waits: Waits, past_deadline: set[int]) -> set[int]:
+    """Return the children whose parents have all given up, missed their deadlines, or are unwanted themselves."""
+    unwanted: set[int] = set()
+
+    def is_gone(row: Any) -> bool:
+        is_doomed = row.parent_id in past_deadline or row.parent_id in unwanted
+        return _can_be_given_up(row) and (is_doomed or _has_given_up(row))
+
+    while found := {id for id in waits.keys() - unwanted if all(map(is_gone, waits[id]))}:
+        unwanted |= found
+    return unwanted
