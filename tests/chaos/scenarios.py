@@ -117,6 +117,14 @@ def steps(p: Producer) -> None:
     time.sleep(0.7)
 
 
+def cancel_parent(p: Producer) -> None:
+    """Cancel a job while its descendants become due."""
+    item = next(p.ids)
+    id = p.app.declared_jobs["steps.shipment"].enqueue(item).id
+    time.sleep(p.random.uniform(0.8, 1.6))
+    p.log.write("parent_cancel", item=item, **_call(p.app.jobs.cancel, id))
+
+
 def run_time_schedule(p: Producer) -> None:
     """Create a schedule that is due every second. Replace it, pause it, resume it and delete it."""
     name, schedules, job = next(p.ids), p.app.schedules, p.app.declared_jobs["run_time"]
@@ -173,7 +181,7 @@ def retention(p: Producer) -> None:
     time.sleep(3)
 
 
-OF_THE_OPERATOR = (cancel, replay, pause, run_time_schedule, results)
+OF_THE_OPERATOR = (cancel, cancel_parent, replay, pause, run_time_schedule, results)
 """These bypass the network's faults. A delayed call could otherwise arrive after the one that undoes it."""
 FROM_THE_START = (retention,)
 """These of the operator also run in the warm-up, because they need much time without faults."""

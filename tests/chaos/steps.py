@@ -1,4 +1,7 @@
-"""The handlers of a job with steps: a call, a transaction, three children, two signals and a sleep."""
+"""The handlers of jobs with steps.
+
+An order has a call, a transaction, three children, two signals and a sleep. A shipment is cancelled among its children.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +54,15 @@ def order(ctx: Context, item: str) -> list[str]:
 
 async def part(item: str, number: int) -> str:
     return str(number)
+
+
+def shipment(ctx: Context, item: str, depth: int = 1) -> None:
+    """Start children and grandchildren that become due one after the other, so that some do just after a cancel."""
+    parcels = [_job("parcel").using(delay=0.8 + number / 5).prepare(item) for number in range(6)]
+    ctx.children("parcels", [*parcels, _job("shipment").prepare(item, depth - 1)] if depth else parcels)
+
+
+async def parcel(item: str) -> None: ...
 
 
 def sender(item: str, order_id: int, value: str) -> None:

@@ -72,6 +72,8 @@ def jobs(config: Config) -> dict[str, dict[str, Any]]:
     declare("steps.chat", chat.chat, keep_result=WEEK, queue="steps")
     declare("steps.part", steps.part, keep_result=WEEK, queue="steps")
     declare("steps.sender", steps.sender, queue="steps")
+    declare("steps.shipment", steps.shipment, queue="steps")
+    declare("steps.parcel", steps.parcel, queue="steps")
     for suffix, attempts in (("", 100), (".once", 1)):
         declare(f"steps.saga.thread{suffix}", sagas.saga, max_attempts=attempts, queue="sagas")
         declare(f"steps.saga.async{suffix}", sagas.asaga, max_attempts=attempts, queue="sagas")

@@ -275,6 +275,18 @@ def test_a_child_that_is_replayed_alone_can_be_adopted(orders: Orders) -> None: 
     assert (orders.calls, orders.jobs.get(other).state) == (["alone"], "succeeded")
 
 
+def test_a_dead_child_that_is_replayed_alone_runs_after_its_parents_cancel(orders: Orders) -> None:  # contract: U11
+    id = orders.place()
+    orders.execute("UPDATE rowlock_job SET state = 'dead', finished_at = created_at WHERE job = 'ship'")
+    orders.t.app.queues.pause("default")
+    orders.t.drain()  # this ends the batch
+    orders.jobs.cancel(id)
+    orders.jobs.replay(job="ship")
+    with claims_first():
+        orders.open_warehouse()
+    assert orders.calls == ["home"]
+
+
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_child_that_is_replayed_alone_runs(orders: Orders, is_open: bool) -> None:  # contract: U11
     orders.jobs.cancel(orders.place())
@@ -327,6 +339,10 @@ def test_the_child_of_a_dead_or_purged_parent_runs(orders: Orders, is_purged: bo
         orders.jobs.purge(id)
     orders.open_warehouse()
     assert orders.calls == ["home"]
+
+
+@pytest.mark.databases("postgresql", reason="U11: only PostgreSQL has tenant schemas")
+def test_each_tenant_has_its_own_parents() -> None: ...
 
 
 # --- the read ---------------------------------------------------------------------------------------------------------

@@ -125,6 +125,10 @@ BUGS: list[Mutant] = [
         ),
     ),
     bug(
+        "steps: a claim doesn't ask for a child's parents",
+        Change("src/rowlock/worker/claim/orphan_check.py", "if not members:", "if True:"),
+    ),
+    bug(
         "steps: a signal is marked as taken after its checkpoint",
         Change(
             f"{FEATURES}/steps/sql.py",

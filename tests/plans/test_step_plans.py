@@ -15,6 +15,7 @@ from rowlock.features.steps.positions import count_positions
 from rowlock.features.steps.waking import find_unread_of, wake
 from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store import schema
+from rowlock.store.admin import orphans
 from rowlock.store.admin.by_state import NEAR
 from rowlock.store.admin.counts import counts
 from rowlock.store.admin.records import Filter, list_
@@ -73,6 +74,33 @@ def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dial
     costs = {name: table.db.run(cost, name) for name in QUERIES}
     assert max(costs.values()) <= 25 * JOBS, costs
     assert max(costs["cancelled"], costs["unread"]) <= JOBS / 8, costs
+
+
+@pytest.mark.parametrize("statistics", ["old", "new"])
+def test_a_claimed_childs_parents_are_found_by_its_id(
+    table: JobTable, engine: sa.Engine, dialect: str, statistics: str
+) -> None:  # contract: U11, S5
+    """Each job is the only child of the one before, except every third, which begins a workflow."""
+    ids, job = table.add(3 * JOBS), schema.job.c
+    parents = [id for id in ids[:-1] if id % 3]
+    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "parent_id": id} for id in parents]
+    members = [{"batch_id": id, "job_id": id + 1} for id in parents]
+    step = {"name": "c", "kind": "children", "status": "waiting", "number": 0, "value": "null"}
+    steps = [step | {"job_id": id, "batch_id": id, "started_at": NOON, "saved_at": NOON} for id in parents]
+    requests = [{"job_id": id, "asked_at": NOON} for id in ids if id % 6 == 1]
+    with engine.begin() as conn:
+        for each, rows in ((schema.batch, batches), (schema.batch_job, members), (schema.step, steps)):
+            conn.execute(each.insert(), rows)
+        conn.execute(schema.cancel.insert(), requests)
+        conn.execute(schema.job.update().where(job.id % 3 != 1).values(batch_id=job.id - 1))
+    if statistics == "new":
+        with table.db.engine().connect() as conn:
+            for each in (schema.job, schema.batch, schema.batch_job, schema.step, schema.cancel):
+                conn.exec_driver_sql(f"ANALYZE {'TABLE ' * (dialect in {'mariadb', 'mysql'})}{each.name}")
+
+    read = table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [603, 606])))
+    assert read.answer.keys() == {602, 603}
+    assert max(read.rows, read.pages) <= JOBS / 8, read.plans
 
 
 @pytest.mark.databases("postgresql", reason="S5: its plan for a join changes with the data")

@@ -28,7 +28,7 @@ from rowlock.model.attempts.progress import checked_progress
 from rowlock.model.attempts.settlement import ErrorCategory, Returned, Settlement, State, success
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import attachments, history, workers
-from rowlock.store.admin import limits, logins, one_time_forms
+from rowlock.store.admin import limits, logins, one_time_forms, orphans
 from rowlock.store.feature import Attached
 from rowlock.store.jobs import known_jobs, renew, rescue, wait_lists
 from rowlock.store.jobs.cancel_requests import apply_cancels
@@ -347,6 +347,19 @@ def children(s: Scene) -> None:
     s.write(s.t.jobs.replay, id)
     s.drain(hours=2)
     assert s.state(id) == "succeeded"
+
+
+@scenario
+def children_that_nobody_wants(s: Scene) -> None:
+    @s.job()
+    def parent(ctx: Context, depth: int) -> None:
+        ctx.child("next", parent.prepare(depth - 1) if depth else s.day.using(delay="1h").prepare(1))
+
+    cancelled, restarted = parent.enqueue(1).id, parent.enqueue(0).id
+    s.drain()
+    s.t.jobs.cancel(ids=[cancelled, restarted])
+    s.write(s.t.jobs.replay, restarted, restart=True)
+    assert len(s.write(s.store.run, orphans.cancel, [each.id for each in s.t.jobs.list(job="day").items])) == 2
 
 
 @scenario

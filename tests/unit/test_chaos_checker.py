@@ -258,6 +258,11 @@ class Evidence:
         self.insert("rowlock_step", job_id=500, name="rest", until=13)
         self.log("step_sleep", 12, item="order")
         self.log("step_awake", 13, item="order")
+        self.log("parent_cancel", 11, item="shipment", **call(11) | {"answer": "cancelled"})
+        for number, (state, at) in enumerate((("succeeded", 10), ("cancelled", 11.5))):
+            row = {"id": 650 + number, "job": "steps.parcel", "payload": '{"item": "shipment"}', "state": state}
+            self.rows[f"{state} parcel"] = row | {"created_at": 9, "run_at": at, "claimed_at": at, "finished_at": 12}
+            self.tables["rowlock_job"].insert(0, self.rows[f"{state} parcel"])
 
     def log(self, event: str, at: float, **fields: Any) -> None:
         self.events.append({"event": event, "at": at, **fields})
@@ -509,6 +514,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "saved_steps: a stale value": lambda e: e.log("step_result", 13, item="order", value="w"),
     "step_transactions: a transaction commits twice": lambda e: e.insert("chaos_effect", execution="x", item="order"),
     "children: a wrong result": lambda e: e.tables["rowlock_result"][-1].update(value='["v", "0", "2", "1"]'),
+    "orphans: a child runs after the cancel": lambda e: e.rows["cancelled parcel"].update(state="succeeded"),
     "signals: twice": lambda e: e.tables["rowlock_result"][-1].update(value='["v", "0", "1", "2", "early", "early"]'),
     "wake_ups: a short sleep that ended late": lambda e: e.tables["rowlock_step"][0].update(until=12.1),
     "wake_ups: an early end": lambda e: e.event("step_awake", None).update(at=12.5),

@@ -97,4 +97,17 @@ def wake_ups(h: History) -> Cases:
             yield case(early <= h.clock_error, f"{where} woke up {early:.3f} s early")
 
 
-RULES = (saved_steps, step_transactions, children, signals, wake_ups)
+@rule("cancelled descendants that were due at most a second after the cancel")
+def orphans(h: History) -> Cases:
+    """No child or grandchild was claimed and run after its parent's cancel had committed"""
+    for call in (each for each in h.events["parent_cancel"] if each.answer):
+        committed = call.answered + h.clock_error
+        for job in (each for each in h.step_jobs_by_item[call.item] if each.job == "steps.parcel"):
+            # Its handler can't fail. So it has succeeded if it has run, and its last claim is the one that ran it.
+            has_run_late = job.state == "succeeded" and h.local(job.claimed_at) > committed
+            was_at_risk = job.state == "cancelled" and h.local(job.run_at) < committed + 1
+            span = (call.sent, h.span(job)[1]) if has_run_late or was_at_risk else None
+            yield case(not has_run_late, f"{label(job)} was claimed and run after its parent was cancelled", span)
+
+
+RULES = (saved_steps, step_transactions, children, orphans, signals, wake_ups)
