@@ -27,6 +27,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.store.admin.records import JobRecord, unfinished
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
 from rowlock.store.connections.targets import given_engines
+from rowlock.worker.attempts import thread_calls
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.handler_processes.messages import Ended as PortableError
 from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s, outlast_lease, since_outage_s
@@ -175,6 +176,7 @@ def run_worker(app: App, host: Host) -> None:
     from rowlock.worker.process import serve
 
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        thread_calls.install(runner.get_loop())
         runner.run(serve.hosted(app, host))
 
 

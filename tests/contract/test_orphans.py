@@ -74,6 +74,16 @@ def orders(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[Order
         yield Orders(t, engine)
 
 
+@pytest.fixture
+def names(database: Database, engine: sa.Engine) -> Iterator[list[str]]:
+    """The names of two tenant schemas. On MySQL, they are global."""
+    found = [f"{database.parsed.database}{each}" for each in "ab"]
+    yield found
+    with engine.begin() as conn:
+        for name in found if engine.name != "postgresql" else ():
+            conn.exec_driver_sql(f"DROP SCHEMA IF EXISTS `{name}`")
+
+
 @contextmanager
 def claims_first() -> Iterator[None]:
     """Let a worker's claims overtake the services that pass a cancel on."""
@@ -341,8 +351,29 @@ def test_the_child_of_a_dead_or_purged_parent_runs(orders: Orders, is_purged: bo
     assert orders.calls == ["home"]
 
 
-@pytest.mark.databases("postgresql", reason="U11: only PostgreSQL has tenant schemas")
-def test_each_tenant_has_its_own_parents() -> None: ...
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")
+def test_each_tenant_has_its_own_parents(app_factory: Callable[..., App], database: Database, names: list[str]) -> None:
+    # contract: U11, V3
+    app = app_factory(migrate=False, settings={"database": {"default": {"url": database.url, "schemas": names}}})
+    shipped: list[str | None] = []
+
+    @app.job(name="ship", max_attempts=1, timeout=30, queue="warehouse")
+    def ship(ctx: Context) -> None:
+        shipped.append(ctx.schema)
+
+    @app.job(name="order", max_attempts=1, timeout=30)
+    def order(ctx: Context) -> None:
+        ctx.child("ship", ship.prepare())
+
+    app.migrate()
+    [id] = {order.using(schema=name).enqueue().id for name in names}
+    app.run_burst(queues=["default"])
+    with app.in_schema(names[0]):
+        app.jobs.cancel(id)
+    with claims_first():
+        app.run_burst(queues=["warehouse"])
+    assert shipped == [names[1]]
 
 
 # --- the read ---------------------------------------------------------------------------------------------------------

@@ -6,6 +6,7 @@ import asyncio
 import re
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -202,3 +203,21 @@ def test_memory_does_not_grow_with_the_number_of_records(kill_kit, engine: sa.En
 def _resident_mb(pid: int) -> float:
     status = Path(f"/proc/{pid}/status").read_text()
     return int(re.search(r"VmRSS:\s+(\d+) kB", status)[1]) / 1024
+
+
+# contract: R3
+@pytest.mark.databases("sqlite", reason="R3: a worker's threads don't depend on the database")
+def test_a_hung_call_on_a_thread_does_not_keep_a_workers_thread_alive(app_factory) -> None:
+    app = app_factory(settings={"runtime": {"shutdown_ms": 100}})
+    has_begun, answers = threading.Event(), threading.Event()
+
+    @app.job(name="charge", max_attempts=2, timeout=60)
+    async def charge() -> None:
+        await asyncio.to_thread(lambda: has_begun.set() or answers.wait(60))
+
+    id = charge.enqueue().id
+    with app.worker_thread():
+        assert has_begun.wait(60)
+    assert "rowlock-worker" not in {each.name for each in threading.enumerate()}
+    assert app.jobs.get(id).state == "running"  # no retry starts before its lease has ended
+    answers.set()

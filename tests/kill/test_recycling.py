@@ -136,6 +136,35 @@ subprocess.Popen = fail
     assert "couldn't start (no fork)" in patched_supervisor(kill_kit(LONG), once).ready().stderr
 
 
+# contract: R3
+def test_a_hung_call_on_a_thread_keeps_its_lock_until_its_process_is_replaced(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(
+        """
+from support.kill import is_gone
+from support.effects import effects
+
+def call_the_bank() -> None:
+    threading.Event().wait()
+
+@jobs.job(name="charge", max_attempts=2, timeout=1, overrun=0.5, backoff=0.1, lock="account")
+async def charge(ctx: Context) -> None:
+    earlier = effects("start")
+    note("start", ctx)
+    if not earlier:
+        await asyncio.to_thread(call_the_bank)
+    elif not is_gone(earlier[0].pid):
+        note("beside", ctx)
+""",
+        beside=True,
+    )
+    first, _ = kit.module.charge.enqueue_many([None, None])
+    kit.start("--processes=1")
+    Table(engine).wait(lambda rows: all(row.state == "succeeded" for row in rows))
+    assert not kit.effects("beside")
+    [attempt, *_] = reversed(kit.module.app.jobs.attempts(first.id))
+    assert (attempt.outcome, "call_the_bank" in attempt.error_location) == ("timed_out", True)
+
+
 # contract: M6
 def test_sigterm_to_every_process_spends_no_attempt(kill_kit: Any, engine: sa.Engine) -> None:
     exit_on_sigterm = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))"  # some libraries do that at import

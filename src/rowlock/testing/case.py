@@ -41,6 +41,7 @@ from rowlock.testing.clock import FrozenClock, Parts
 from rowlock.testing.databases import ConnectionDatabase, Engines, handler_pool_of, make_databases
 from rowlock.testing.job_matching import EnqueuedJob
 from rowlock.testing.running_attempts import RunningAttempts
+from rowlock.worker.attempts import thread_calls
 from rowlock.worker.worker import Worker
 
 T = TypeVar("T")
@@ -503,4 +504,5 @@ class TestApp:
         if self._runner is None:
             # asyncio.run would replace the thread's current event loop, which other code may be using.
             self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+            thread_calls.install(self._runner.get_loop())
         return self._runner.run(work(), context=routing.worker_context())

@@ -445,6 +445,7 @@ class Worker:
             await db_worker.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
+        resources.is_closed = True
         resources.threads.close(join_s)
         self._app._meter.end(resources.tally)
         if self._owns_loop:

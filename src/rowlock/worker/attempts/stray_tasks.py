@@ -24,6 +24,8 @@ class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
 
     write_outside_steps: str | None
+    thread_calls: Any
+    """The attempt's `ThreadCalls`, or None."""
 
     @property
     def ended(self) -> float | None:

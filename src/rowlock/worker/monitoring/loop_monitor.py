@@ -66,7 +66,8 @@ class LoopMonitor:
                 self._logged = True
                 blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code()}"
                 log.warning(
-                    "%s. Leases are still renewed, but other async jobs wait. Move the blocking call to a thread.",
+                    "%s. Leases are still renewed, but other async jobs wait. Declare a job that blocks with a plain "
+                    "`def`, which runs on a thread of its own.",
                     blocked,
                 )
                 self._beat.failed(blocked)

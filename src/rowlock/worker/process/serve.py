@@ -14,6 +14,7 @@ from typing import TypeVar
 from rowlock.errors import StartRefused
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
+from rowlock.worker.attempts import thread_calls
 from rowlock.worker.host import Host
 from rowlock.worker.monitoring.health import HealthReport, HealthStatus, LoopReport
 from rowlock.worker.monitoring.metrics import Metric
@@ -57,6 +58,7 @@ def main(
         with suppress(ImportError):
             from uvloop import new_event_loop as factory
     with asyncio.Runner(loop_factory=factory) as runner:
+        thread_calls.install(runner.get_loop())
         code = runner.run(run(app, mode=mode, queues=queues, wait=wait, burst=burst))
         limit_exit(code)
         return code
@@ -196,6 +198,7 @@ def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generat
     def body() -> None:
         try:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                thread_calls.install(runner.get_loop())
                 runner.run(serve())
         except BaseException as error:  # noqa: BLE001 - the calling thread raises it
             failure.append(error)

@@ -63,6 +63,8 @@ class WorkerResources:
         """The value that the application's lifespan yielded, which handlers get as `ctx.state`."""
         self.draining = False
         """True from the beginning of a shutdown. From then on, no record is claimed or started."""
+        self.is_closed = False
+        """True from the end of a shutdown. From then on, nothing is settled."""
         hooks = events.hooks
         self.middleware = tuple(hooks.middleware)
         self.failure = tuple(hooks.on_failure)
