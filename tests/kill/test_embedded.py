@@ -207,8 +207,8 @@ def _resident_mb(pid: int) -> float:
 
 # contract: R3
 @pytest.mark.databases("sqlite", reason="R3: a worker's threads don't depend on the database")
-def test_a_hung_call_on_a_thread_does_not_keep_a_workers_thread_alive(app_factory) -> None:
-    app = app_factory(settings={"runtime": {"shutdown_ms": 100}})
+def test_a_hung_call_on_a_thread_does_not_keep_a_workers_thread_alive(app_factory, database: Database) -> None:
+    app = app_factory(settings={"database": {"default": {"url": database.url}}, "runtime": {"shutdown_ms": 100}})
     has_begun, answers = threading.Event(), threading.Event()
 
     @app.job(name="charge", max_attempts=2, timeout=60)

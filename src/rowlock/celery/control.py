@@ -143,7 +143,7 @@ class Control(control.Control):
 
 def _values(given: object, what: str) -> list[Any]:
     """Return the one value or the several that select the tasks to revoke. Raises `ArgumentError` for a None."""
-    values = [None] if given is None else list(maybe_list(given))
+    values = [None] if given is None else list(maybe_list(given) or ())
     if None in values:
         raise ArgumentError(f"Nothing was revoked, because {what} is None. Pass a value, or leave it out.")
     return values

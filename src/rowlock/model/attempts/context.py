@@ -78,6 +78,8 @@ class ContextBackend(Generic[X]):
     """Whether the handler has read that it must stop. Its return then doesn't prove that its work is done."""
     transaction: X | None = None
     """The transaction of a transactional handler, or of its current step."""
+    thread_calls: Any = None
+    """The calls of `asyncio.to_thread` that the handler has made on a worker's loop."""
     write_outside_steps: str | None = None
     """The attempt's last write outside of any step, in words such as "enqueued 'payout'"."""
 
