@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import count
 from typing import Any
 
 import pytest
@@ -13,7 +14,9 @@ import sqlalchemy as sa
 from rowlock import App, Batch, Context, JobGroup
 from rowlock.features.expiry.expirer import Expirer
 from rowlock.features.follow_ups.dispatcher import FollowUpDispatcher
+from rowlock.features.steps import cancelling
 from rowlock.features.steps.compensator import Compensator
+from rowlock.store.admin import orphans
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.shop import Shop, only_logic
@@ -121,6 +124,27 @@ def test_a_child_does_not_start_before_the_cancel_has_reached_it(orders: Orders,
     assert orders.run(id) == "cancelled"
     assert orders.calls == ["neighbour", *(["refund"] if end == "saga" else [])]
     assert orders.count("rowlock_job WHERE finished_at IS NULL") == 0
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+def test_a_child_does_not_start_if_the_cancel_is_passed_on_during_its_check(
+    orders: Orders, depth: int, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U11
+    id = orders.place(depth=depth)
+    orders.jobs.cancel(id)
+    read = orphans._batches_of
+    reads = count()
+
+    def read_after_the_follow_up(conn: Any, db: Any, ids: Any) -> Any:
+        if next(reads) == depth:  # this is the read that finds the cancelled job
+            [parent] = cancelling.cancelled_parents(conn, db, [id])
+            assert cancelling.cancel_children(conn, db, parent, 0).is_done
+        return read(conn, db, ids)
+
+    monkeypatch.setattr(orphans, "_batches_of", read_after_the_follow_up)
+    with claims_first():
+        orders.open_warehouse()
+    assert orders.shipments() == [("cancelled", 0)]
 
 
 @pytest.mark.rest
@@ -393,7 +417,7 @@ def test_only_the_members_of_a_batch_cost_a_statement(orders: Orders, database: 
 def test_a_deep_workflow_reads_only_the_nearest_ancestors(
     orders: Orders, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: U11
-    monkeypatch.setattr("rowlock.store.admin.orphans.MAX_GENERATIONS", 2)
+    monkeypatch.setattr(orphans, "MAX_GENERATIONS", 2)
     orders.place(depth=4)
     orders.t.app.queues.pause("default")
     with all_statements(database) as statements:

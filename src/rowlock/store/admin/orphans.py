@@ -47,20 +47,29 @@ def cancel(conn: Connection, db: Database, ids: Collection[int]) -> set[int]:
 
 
 def find(conn: Connection, db: SqlContext, ids: Collection[int], ignored_batch: int | None = None) -> dict[int, str]:
-    """Return the state of each orphan among these jobs and their ancestors. This takes one read for each generation."""
+    """Return the state of each orphan among these jobs and their ancestors. This takes one read for each generation.
+
+    A child that is already stopping is included, and counts as cancelled.
+    """
     waits: Waits = {}
+    reached: set[int] = set()
     seen: set[int] = set()
     generation = set(ids)
     for _ in range(MAX_GENERATIONS):
         seen |= generation
-        rows = [row for row in _batches_of(conn, db, generation) if _still_waits(row) and row.batch_id != ignored_batch]
+        rows = _batches_of(conn, db, generation)
+        # A worker may have passed the cancel on since the claim, or since the last read. Then only the job shows it.
+        reached |= {row.job_id for row in rows if _is_stopping(row.state, row.compensation, row.requests)}
+        rows = [row for row in rows if _still_waits(row) and row.batch_id != ignored_batch]
         for row in rows:
             waits.setdefault(row.job_id, []).append(row)
         parents = {row.parent_id for row in rows if row.parent_is_member and not _has_given_up(row)}
         generation = parents - seen  # keys can make a cycle
+        if not generation:
+            break
 
-    orphans = _unwanted(waits, _past_deadline(conn, db, waits))
-    return {id: waits[id][0].state for id in orphans}
+    unwanted = _unwanted(waits, reached | _past_deadline(conn, db, waits))
+    return {id: waits[id][0].state for id in unwanted} | dict.fromkeys(reached, State.CANCELLED)
 
 
 def _batches_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> list[Any]:
@@ -69,7 +78,9 @@ def _batches_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> list[
     for part in batched(sorted(ids), db.dialect.max_batch):
         # Select `ended_at`. In the WHERE clause, it could make the optimizer read all open batches.
         statement = f"""
-SELECT m.job_id, m.batch_id, m.added_by_id, j.state, b.ended_at, s.kind AS step_kind, s.status AS step_status,
+SELECT m.job_id, m.batch_id, m.added_by_id, j.state, j.compensation, b.ended_at,
+       (SELECT count(*) FROM rowlock_cancel k WHERE k.job_id = m.job_id) AS requests,
+       s.kind AS step_kind, s.status AS step_status,
        p.id AS parent_id, p.state AS parent_state, p.compensation AS parent_compensation,
        p.batch_id IS NOT NULL AS parent_is_member,
        p.checkpoint_at IS NOT NULL AND p.expires_at <= {db.dialect.scan_now(db)} AS parent_is_overdue,
@@ -98,11 +109,15 @@ def _can_be_given_up(row: Any) -> bool:
 
 
 def _has_given_up(row: Any) -> bool:
-    """Return whether a batch's parent is cancelled or about to be, compensates, or was restarted."""
+    """Return whether a batch's parent is stopping, or was restarted."""
     was_restarted = row.step_kind is None
-    can_be_cancelled = row.parent_state in ACTIVE and row.parent_compensation != Compensation.PAST_POINT
-    is_cancelled = row.parent_state == State.CANCELLED or (can_be_cancelled and row.parent_requests > 0)
-    return was_restarted or is_cancelled or row.parent_compensation in GIVEN_UP
+    return was_restarted or _is_stopping(row.parent_state, row.parent_compensation, row.parent_requests)
+
+
+def _is_stopping(state: str, compensation: str | None, requests: int) -> bool:
+    """Return whether a job is cancelled, has a cancel request that counts, or has begun to compensate."""
+    can_be_cancelled = state in ACTIVE and compensation != Compensation.PAST_POINT
+    return state == State.CANCELLED or (can_be_cancelled and requests > 0) or compensation in GIVEN_UP
 
 
 def _past_deadline(conn: Connection, db: SqlContext, waits: Waits) -> set[int]:
@@ -112,12 +127,12 @@ def _past_deadline(conn: Connection, db: SqlContext, waits: Waits) -> set[int]:
     return overdue - sagas.held_up_by_descendant(conn, db, overdue)
 
 
-def _unwanted(waits: Waits, past_deadline: set[int]) -> set[int]:
-    """Return the children whose parents have all given up, missed their deadlines, or are unwanted themselves."""
+def _unwanted(waits: Waits, doomed: set[int]) -> set[int]:
+    """Return the children whose parents have all given up, are among `doomed`, or are unwanted themselves."""
     unwanted: set[int] = set()
 
     def is_gone(row: Any) -> bool:
-        is_doomed = row.parent_id in past_deadline or row.parent_id in unwanted
+        is_doomed = row.parent_id in doomed or row.parent_id in unwanted
         return _can_be_given_up(row) and (is_doomed or _has_given_up(row))
 
     while found := {id for id in waits.keys() - unwanted if all(map(is_gone, waits[id]))}:
