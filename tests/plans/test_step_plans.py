@@ -89,6 +89,8 @@ def test_a_claimed_childs_parents_are_found_by_its_id(
     steps = [step | {"job_id": id, "batch_id": id, "started_at": NOON, "saved_at": NOON} for id in parents]
     requests = [{"job_id": id, "asked_at": NOON} for id in ids if id % 6 == 1]
     with engine.begin() as conn:
+        if dialect in KEEP_STATISTICS:
+            conn.exec_driver_sql(KEEP_STATISTICS[dialect])
         for each, rows in ((schema.batch, batches), (schema.batch_job, members), (schema.step, steps)):
             conn.execute(each.insert(), rows)
         conn.execute(schema.cancel.insert(), requests)

@@ -86,7 +86,8 @@ SELECT m.job_id, m.batch_id, m.added_by_id, j.state, j.compensation, b.ended_at,
        p.checkpoint_at IS NOT NULL AND p.expires_at <= {db.dialect.scan_now(db)} AS parent_is_overdue,
        (SELECT count(*) FROM rowlock_cancel k WHERE k.job_id = b.parent_id) AS parent_requests
   FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id JOIN rowlock_batch b ON b.id = m.batch_id
-  LEFT JOIN rowlock_step s ON s.batch_id = b.id LEFT JOIN rowlock_job p ON p.id = b.parent_id
+  LEFT JOIN rowlock_step s {db.dialect.force_index("rowlock_step_batch_id")} ON s.batch_id = b.id
+  LEFT JOIN rowlock_job p ON p.id = b.parent_id
  WHERE m.job_id {db.dialect.in_ids(part)} AND coalesce(j.compensation, '') <> '{Compensation.PAST_POINT}'
    AND (SELECT c.parent_id FROM rowlock_batch c WHERE c.id = j.batch_id) IS NOT NULL"""
         rows += fetch(conn, uncached(statement), db.now_params())
