@@ -11,10 +11,10 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 from typing_extensions import override
 
-from rowlock.django.connection import causes
 from rowlock.django.dialects import vendor_of
 from rowlock.django.session_watch import watch_of
 from rowlock.errors import TransactionMisuse
+from rowlock.model.messages.error_text import causes
 from rowlock.store.connections.handler_transaction import INITIAL_STATE, HandlerTransaction
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.protocols import RecordSource

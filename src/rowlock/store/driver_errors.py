@@ -304,3 +304,19 @@ def address(url: URL, schema: str | None) -> str:
         hosts.insert(0, f"{url.host}:{url.port}" if url.port else url.host)
     within = "" if schema is None else f", schema {schema}"
     return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{within}"
+
+
+def server_message(error: DBAPIError) -> str:
+    """Return the first line of the database's error message. Use it only where that can't quote a row."""
+    cause = error.orig or error
+    cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers
+    words = next((each for each in reversed(cause.args) if isinstance(each, str) and each.strip()), "")
+    kind = type(cause).__name__
+    return f"{kind}: {words.strip().splitlines()[0]}" if words else kind
+
+
+def missing_right(db: SqlContext, error: BaseException) -> str | None:
+    """Return the server's words for the right that the user lacks, or None if the error has another cause."""
+    if isinstance(error, DBAPIError) and db.dialect.errors.code(error) in db.dialect.errors.denials:
+        return server_message(error)
+    return None

@@ -128,6 +128,8 @@ class ConnectionDatabase(Database):
     the caller's transaction.
     """
 
+    has_own_connections = False
+
     def __init__(self, name: str, connection: object, *, clock: Clock, schema: str | None = None) -> None:
         if not isinstance(connection, Connection):
             raise ArgumentError(

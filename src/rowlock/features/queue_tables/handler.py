@@ -7,13 +7,14 @@ from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload
-from rowlock.features.queue_tables.model.claim_forms import DEFAULT_LEASE, Lease, declared_lease
+from rowlock.features.queue_tables.lock_sessions.waiters import explain_lock_timeout
+from rowlock.features.queue_tables.model.claim_forms import DEFAULT_LEASE, Lease, RowLock, declared_lease
 from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.attempts.outcomes import Dead, Retry
-from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
+from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, TimedOut, is_retried
 from rowlock.model.helpers.durations import whole_ms
 from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import Settings, configured_lease
@@ -86,6 +87,8 @@ class RowRegistry:
             gives_up=subscription._definition.gives_up,
             on_decode_error=subscription.on_decode_error,
         )
+        if isinstance(subscription.table.claim, RowLock) and isinstance(end, Raised | TimedOut):
+            explain_lock_timeout(self.db, subscription.name, end.error if isinstance(end, Raised) else end.stopped)
         if isinstance(end, Blocked):
             goes = self._end if settlement.state is State.DEAD else "it will be retried later"
             log.warning(

@@ -9,6 +9,7 @@ from rowlock.features.queue_tables.lock_sessions.connections import LockConnecti
 from rowlock.features.queue_tables.lock_sessions.monitor import Monitored
 from rowlock.features.queue_tables.lock_sessions.producer import LockClaimer
 from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
+from rowlock.features.queue_tables.lock_sessions.waiters import RowWaiters
 from rowlock.features.queue_tables.model.claim_forms import Lease, RowLock
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.lease import LeasedRows
@@ -127,7 +128,8 @@ class SubscriptionWorker:
         )
         has_max_attempts = subscription.max_attempts is not None
         suspects = Suspects(slots, connections, source, claiming, self._skip, enabled=has_max_attempts)
-        self.monitored = Monitored(connections, self.held)
+        waiters = RowWaiters(self._queue) if isinstance(source, RowLockedRows) else None
+        self.monitored = Monitored(connections, self.held, waiters)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
         return slots, claimer, claimer.fail_exhausted
 

@@ -175,3 +175,12 @@ def _file(frame: FrameType) -> str:
     parts = frame.f_code.co_filename.replace("\\", "/").split("/")
     depth = _module(frame).count(".") + (2 if parts[-1] == "__init__.py" else 1)
     return "/".join(parts[-depth:])
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and those that led to it."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__

@@ -79,6 +79,10 @@ class Database(SqlContext):
     wrong_database_advice = "pass a connection to that database"
     has_async_transactions = True
     """Whether an async handler's transaction includes the application's writes."""
+    has_lock_transactions = True
+    """Whether a transaction on the connection that holds a row's lock includes the application's writes."""
+    has_own_connections = True
+    """Whether `run` uses a connection of Rowlock's own, which doesn't see a handler's uncommitted writes."""
 
     def __init__(
         self,

@@ -60,7 +60,7 @@ class CatalogHooks(ABC):
 
     @abstractmethod
     def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
-        """Return the names of the tables' indexes, and of the constraints that can be dropped, with one statement."""
+        """Return the names of the tables' indexes, and of the constraints that can be dropped."""
 
     @abstractmethod
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:

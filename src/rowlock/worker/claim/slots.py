@@ -352,10 +352,10 @@ class Slots:
             self._notify_change()
 
     def _log_lost(self, attempt: Attempt) -> None:
-        ran_leased = attempt.begun is not None and attempt.spec.leased
-        expired = ran_leased and monotonic() - attempt.renewed_at >= attempt.lease_s
+        is_leased = not attempt.record.is_row or (attempt.begun is not None and attempt.spec.leased)
+        expired = is_leased and monotonic() - attempt.renewed_at >= attempt.lease_s
         stalled = expired and self.resources.stalls.explain_expiry(attempt.lease_s, self.db.name)
-        reports.log_lost(self.db, attempt.record, expired=expired, stalled=stalled)
+        reports.log_lost(self.db, attempt.record, expired=expired, stalled=stalled, locked=attempt.is_row_locked)
         attempt.series.count_lost()
         if self.resources.events.wanted("lost"):
             self._emit("lost", attempt)

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from time import monotonic
 from typing import Any, NamedTuple
 
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.session import Session
+from rowlock.features.queue_tables.lock_sessions.waiters import RowWaiters
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.connections.database import Database
 from rowlock.store.driver.connection_health import ConnectionHealth
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.outage import ServiceHealth
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 
 PACE_S = 0.75
 QUERY_TIMEOUT_S = 0.75
@@ -33,6 +35,8 @@ class Monitored(NamedTuple):
     connections: LockConnections
     held: Mapping[str, Attempt]
     """The table's running attempts, by token."""
+    waiters: RowWaiters | None
+    """None under advisory locks, which leave the rows unlocked."""
 
 
 class SessionMonitor(Service):
@@ -60,8 +64,7 @@ class SessionMonitor(Service):
         sent_at = monotonic()
         watch = asyncio.create_task(self._watch_sockets())
         try:
-            timeout_s = None if sent_at < self._long_timeouts_until else QUERY_TIMEOUT_S
-            there = await self.query(self.db.aread(_among, list(sessions)), timeout_s)
+            there = await self.query(self.db.aread(_among, list(sessions)), self._timeout_s(sent_at))
         finally:
             watch.cancel()
             if monotonic() - sent_at > QUERY_TIMEOUT_S / 2:
@@ -69,7 +72,18 @@ class SessionMonitor(Service):
         for number, (table, session) in sessions.items():
             if number not in there:
                 _mark_lost(table, session)
+        await self._check_waiters()
         return self.pace_s
+
+    async def _check_waiters(self) -> None:
+        for connections, _, waiters in self._tables:
+            if waiters is not None and (slow := waiters.to_check(self.db, tuple(connections.in_use))):
+                # Only a warning depends on this. So it is no outage, and must not delay the next check of the sessions.
+                with suppress(*DATABASE_FAILURES):
+                    await self.query(waiters.check(self.db, slow), self._timeout_s(monotonic()))
+
+    def _timeout_s(self, now: float) -> float | None:
+        return None if now < self._long_timeouts_until else QUERY_TIMEOUT_S
 
     async def _watch_sockets(self) -> None:
         while True:

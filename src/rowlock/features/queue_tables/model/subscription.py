@@ -31,6 +31,7 @@ from rowlock.features.queue_tables.model.rows import Codec, codec_of, one_of
 from rowlock.features.queue_tables.model.signature import Signature, read_signature
 from rowlock.features.queue_tables.model.values import text_of
 from rowlock.model.attempts.backoff import Backoff
+from rowlock.model.helpers.columns import holds_integers
 from rowlock.model.helpers.durations import MILLISECOND
 from rowlock.model.helpers.source_location import Site, local_names, site_of, site_of_function
 from rowlock.model.helpers.validation import Options, check_int, check_span
@@ -170,9 +171,15 @@ class Subscription(Generic[H]):
 
 
 def startup_warnings(subscription: Subscription[Any]) -> Iterator[str]:
-    """Yield startup warnings if missing columns let rows be retried forever."""
-    counts = "attempt" in subscription.table._definition.roles
-    waits = "run_at" in subscription.table._definition.roles
+    """Yield startup warnings if the table's columns let rows run out of order, or be retried forever."""
+    roles = subscription.table._definition.roles
+    if subscription.fifo and "priority" not in roles and not holds_integers(roles["id"]):
+        yield (
+            f"subscription {subscription.name!r}: fifo=True runs rows in the order of their ids, so random UUIDs run "
+            "in a random order. Unless your ids grow with time, set priority= to a column that counts up."
+        )
+    counts = "attempt" in roles
+    waits = "run_at" in roles
     if subscription.max_attempts is not None and subscription.max_attempts > 1 and not counts:
         yield (
             f"subscription {subscription.name!r}: max_attempts={subscription.max_attempts} has no effect on rows "

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import sqlalchemy as sa
@@ -14,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
-from rowlock.features.queue_tables.sql import candidates, settle, start_log
+from rowlock.features.queue_tables.sql import candidates, own_writes, settle, start_log
 from rowlock.features.queue_tables.sql.advisory_keys import free_last, try_key
 from rowlock.features.queue_tables.sql.candidates import Candidate, claimed_of
 from rowlock.features.queue_tables.sql.group_guards import group_key
@@ -108,7 +109,7 @@ class AdvisoryLockedRows(LockedTable):
         return True
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write settlements. Despite the advisory locks, another transaction may have deleted or locked the rows."""
+        """Write settlements. Advisory locks keep only other workers from changing or locking the rows."""
         queue = self.queue
         ids = [settlement.id for settlement in settlements]
         statement = sa.select(queue.id).where(candidates.by_ids_where(db, queue, ids, queue.open))
@@ -118,10 +119,13 @@ class AdvisoryLockedRows(LockedTable):
             settle.write(conn, db, queue, mine, counted=True)
         # Another transaction, such as the application's, can lock a row without holding its advisory lock.
         busy = set(conn.scalars(statement)) - locked if len(mine) < len(ids) else set[Any]()
-        return [
-            SettleResult.SETTLED if each.id in locked else SettleResult.BUSY if each.id in busy else SettleResult.LOST
-            for each in settlements
-        ]
+        closed = [each for each in settlements if each.id not in locked and each.id not in busy]
+        if own_writes.in_handlers_transaction(conn):
+            closed = own_writes.made_by_handler(conn, db, closed, partial(own_writes.open_ids, queue=queue))
+        closed_ids = [each.id for each in closed]
+        own_writes.release(conn, db, queue, closed_ids)
+        results = dict.fromkeys(busy, SettleResult.BUSY) | dict.fromkeys([*locked, *closed_ids], SettleResult.SETTLED)
+        return [results.get(id_, SettleResult.LOST) for id_ in ids]
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move rows without attempts left to the dead letter, one by one.

@@ -114,7 +114,7 @@ def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip
     def make() -> Any:
         others = [*([queue.id.not_in(places(named))] if named else []), *_skip_suspects(queue, skip)]
         statement = sa.select(*queue.columns).where(*due(db, queue), *others).order_by(*queue.order)
-        return statement.limit(literal(limit)).with_for_update(skip_locked=True)
+        return statement.limit(literal(limit)).with_for_update(skip_locked=True, key_share=queue.admits_children)
 
     compiled = queue.statements.get(conn, ("claim", limit, len(named), skip.suspects.max_suspicion), make)
     if compiled is None:
@@ -151,10 +151,8 @@ def lock_exhausted(conn: Connection, db: SqlContext, queue: TableQueue, limit: i
 def _lock(
     conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
 ) -> list[Any]:
-    statement = (
-        sa.select(*queue.columns).where(by_ids_where(db, queue, ids, conditions)).with_for_update(skip_locked=True)
-    )
-    return read(conn, queue, statement)
+    statement = sa.select(*queue.columns).where(by_ids_where(db, queue, ids, conditions))
+    return read(conn, queue, statement.with_for_update(skip_locked=True, key_share=queue.admits_children))
 
 
 def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
@@ -163,6 +161,8 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
     Stop once a check finds the next row no longer due. Otherwise a claim could trail a faster worker until its timeout.
     """
+    if queue.delays.is_full:  # that is far above `MAX_SKIPPED`, so every claim comes here
+        return
     seen = skip.copy(len(queue.mutex_keys))
     check_at = None
     for search in _searches(conn, db, queue, seen):

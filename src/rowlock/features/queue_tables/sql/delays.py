@@ -11,8 +11,10 @@ from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.model.messages.log import log
 from rowlock.store.types import Clock
 
-MAX_DELAYED = 1_000
-"""Max delayed rows. Beyond this, the oldest entries are retried early."""
+MAX_DELAYED = 10_000
+"""Max delayed rows of a table without `run_at`. Each claim lists them all, so claims pause at this number."""
+MAX_BESIDE_RUN_AT = 1_000
+"""Max delayed rows of a table with `run_at`, which holds their back-off. Beyond this, the oldest entries are dropped."""
 SHORTEST_STEP_S = 1e-6
 """A delay that is over as soon as the test clock moves at all."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
@@ -37,13 +39,27 @@ class MemoryDelays:
         self._until: dict[Any, float] = {}
         self._lock = threading.Lock()
         self._warned = False
+        self._warned_of_pause = False
 
     def add(self, id_: Any, seconds: float) -> None:
         """Skip a row for this many seconds."""
         with self._lock:
-            while len(self._until) >= MAX_DELAYED and not self._clock_is_frozen:
+            while self._has_run_at and len(self._until) >= MAX_BESIDE_RUN_AT and not self._clock_is_frozen:
                 del self._until[next(iter(self._until))]
             self._until[id_] = self._now() + seconds
+        if len(self._until) >= MAX_DELAYED and not self._warned_of_pause and self.is_full:
+            self._warned_of_pause = True
+            log.warning(
+                "%s: %d rows are waiting for their retry, so this worker takes no other row until one of them is due. "
+                "Set run_at= in the QueueTable, so that the table stores the delays.",
+                self._name,
+                MAX_DELAYED,
+            )
+
+    @property
+    def is_full(self) -> bool:
+        """Whether claims must wait until a delay has ended."""
+        return len(self.ids()) >= MAX_DELAYED and not self._clock_is_frozen
 
     def ids(self) -> set[Any]:
         """Return the ids that are still delayed."""

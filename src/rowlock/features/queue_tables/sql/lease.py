@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column
 from sqlalchemy.engine import Connection
 
-from rowlock.features.queue_tables.sql import candidates, settle
+from rowlock.features.queue_tables.sql import candidates, own_writes, settle
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import guarded, lock_rows
@@ -33,7 +33,7 @@ from rowlock.store.types import Claimed, ClaimTicket, LeaseRef, MovedJob, Peek, 
 
 
 class _LeaseIdentity(NamedTuple):
-    """The values that identify our lease if the table has no token column."""
+    """The values that tell when our lease ends, and that identify it if the table has no token column."""
 
     deadlines: tuple[datetime, ...]
     """The deadlines that the row may have. The last one is the most likely."""
@@ -53,7 +53,7 @@ class LeasedRows:
         self._token = queue.column("token")
         self._attempt = queue.column("attempt")
         self._deadlines: dict[str, _LeaseIdentity] = {}
-        """The identifying values of each lease, by in-memory token. Empty with both a token and a timestamp column."""
+        """The identifying values of each lease, by in-memory token."""
         self._sent = WeakKeyDictionary[ClaimTicket, list[Claimed]]()
         self._clock_origin: datetime | None = None
         """The database's time when `monotonic` was 0, or a little later."""
@@ -89,13 +89,9 @@ class LeasedRows:
             ]
 
             # Remember the rows before the commit, because its response may be lost.
-            # Without a token column, the deadline identifies a lease. `_is_unexpired` may need it, too.
-            if self._token is None or not is_native(self._lease):
-                self._forget_ended()
-                for record, row in zip(records, rows, strict=True):
-                    self._deadlines[record.token] = _LeaseIdentity(
-                        (deadline,), deadline, self._attempt_after_claim(row)
-                    )
+            self._forget_ended()
+            for record, row in zip(records, rows, strict=True):
+                self._deadlines[record.token] = _LeaseIdentity((deadline,), deadline, self._attempt_after_claim(row))
             if skip.ticket and self._can_recognize_claim(conn, db):
                 skip.ticket.is_used = True  # after a lost response, the worker asks `find_claimed` for these rows
                 self._sent[skip.ticket] = records
@@ -137,7 +133,7 @@ class LeasedRows:
     def find_claimed(self, conn: Connection, db: SqlContext, tickets: Sequence[ClaimTicket]) -> list[list[Claimed]]:
         """Return the rows that each of these claims holds. They are read by id, because tokens have no index."""
         claims = [self._sent[ticket] for ticket in tickets]
-        rows = conn.execute(self._select_leases(db, [each.id for claim in claims for each in claim])).all()
+        rows = conn.execute(self._select_open(db, [each.id for claim in claims for each in claim])).all()
         now = candidates.now_of(conn, db, rows)
         held = [self._valid_among(rows, {each.id: each.token for each in claim}, now) for claim in claims]
         return [[each for each in claim if each.id in ids] for claim, ids in zip(claims, held, strict=True)]
@@ -154,11 +150,16 @@ class LeasedRows:
         """Write settlements, and return a result for each. Wait for locked rows only with `wait`."""
 
         def write(some: Sequence[Settlement]) -> set[Any]:
-            held = set(self._held(conn, db, [(s.id, s.token) for s in some], wait=wait))
+            locking = self._select_open(db, [each.id for each in some]).with_for_update(skip_locked=not wait)
+            held = set(self._held(conn, db, locking, _tokens(some), wait=wait))
             mine = [settlement for settlement in some if settlement.id in held]
             if mine:
                 settle.write(conn, db, self.queue, mine, counted=True)
-            return held
+            if not (rest := [each for each in some if each.id not in held]):
+                return held
+            if own_writes.in_handlers_transaction(conn):
+                return held | self._settle_own_writes(conn, db, rest)
+            return held | self._settle_closed(conn, db, rest)
 
         with self.queue.in_utc(conn, db):
             held, refused = ended(conn, db, self.queue, settlements, write)
@@ -168,6 +169,25 @@ class LeasedRows:
                 s.token for s, result in zip(settlements, results, strict=True) if result is not SettleResult.BUSY
             )
         return results
+
+    def _settle_own_writes(self, conn: Connection, db: SqlContext, rest: Sequence[Settlement]) -> set[Any]:
+        """Settle the rows that a transactional handler has closed, or whose lease it has changed. Return their ids."""
+        busy = self._open_and_held(conn, db, rest)
+        changed = [each for each in rest if each.id not in busy]
+        own = own_writes.made_by_handler(conn, db, changed, self._open_and_held)
+        own_writes.write(conn, db, self.queue, own, counted=True)
+        return {each.id for each in own}
+
+    def _settle_closed(self, conn: Connection, db: SqlContext, rest: Sequence[Settlement]) -> set[Any]:
+        """Return the ids of the rows that were finished or deleted under our lease, and clear those leases."""
+        still_open = own_writes.open_ids(conn, db, rest, queue=self.queue)
+        now = database_now(conn, db)
+        # Once the lease has ended, another worker may have finished the row.
+        closed = [each for each in rest if each.id not in still_open and self._lasts_beyond(each.token, now)]
+        if closed:
+            locking = self._select_leases(db, [each.id for each in closed], ()).with_for_update(skip_locked=True)
+            own_writes.release(conn, db, self.queue, list(self._held(conn, db, locking, _tokens(closed), wait=False)))
+        return {each.id for each in closed}
 
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
@@ -183,7 +203,10 @@ class LeasedRows:
     def renew(self, conn: Connection, db: SqlContext, leases: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
         """Extend all leases that are still valid."""
         with db.transaction(conn):
-            held = self._held(conn, db, [(lease.id, lease.token) for lease in leases], wait=wait)
+            # On PostgreSQL, `key_share` doesn't conflict with a handler's insert of a row that refers to this one.
+            rows = self._select_holdable(db, [lease.id for lease in leases])
+            locking = rows.with_for_update(skip_locked=not wait, key_share=True)
+            held = self._held(conn, db, locking, _tokens(leases), wait=wait)
             asked_at = monotonic()
             now = database_now(conn, db)
             self._clock_origin = now - timedelta(seconds=asked_at)
@@ -217,18 +240,18 @@ class LeasedRows:
         ids = [lease.id for lease in leases]
         is_mine = self._has_any(db, leases)
         is_valid = self._is_unexpired(db, leases)
-        is_held = candidates.by_ids_where(db, self.queue, ids, [*self.queue.open, is_mine, is_valid])
-        held = sa.select(self.queue.id).where(is_held).limit(len(ids)).with_for_update(skip_locked=True)
+        is_held = candidates.by_ids_where(db, self.queue, ids, [*self.queue.holdable, is_mine, is_valid])
+        held = sa.select(self.queue.id).where(is_held).limit(len(ids)).with_for_update(skip_locked=True, key_share=True)
         for lease in leases:
             self._expect(lease, deadline)
         update = table_dialect(db).update_selected(self.queue.table, self.queue.id, held)
         changes = {self._lease: db.dialect.time_zones.parameter(self._lease, deadline)}
         changed = conn.execute(update.values(changes)).rowcount
 
-        tokens = {lease.id: lease.token for lease in leases}
+        tokens = _tokens(leases)
         stored = dict.fromkeys(ids, deadline)
         if changed < len(leases):
-            rows = conn.execute(self._select_leases(db, ids)).all()
+            rows = conn.execute(self._select_holdable(db, ids)).all()
             stored = self._valid_among(rows, tokens, candidates.now_of(conn, db, rows))
         for lease in leases:
             if lease.id in stored:
@@ -259,6 +282,11 @@ class LeasedRows:
         """Return whether a claim after this lease's end could write the same deadline, and pass for our renewal."""
         own = self._deadlines.get(lease.token)
         return own is not None and deadline >= own.confirmed + timedelta(milliseconds=lease.lease_ms)
+
+    def _lasts_beyond(self, token: str, now: datetime) -> bool:
+        """Return whether a lease is known to end after `now`, whatever its row says."""
+        own = self._deadlines.get(token)
+        return own is not None and own.confirmed > now
 
     def _expect(self, lease: LeaseRef, deadline: datetime) -> None:
         """Add a deadline before writing it. The write may fail, and a settlement may run before it returns."""
@@ -309,21 +337,30 @@ class LeasedRows:
         return sa.or_(sa.false(), *conditions)
 
     def _held(
-        self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]], *, wait: bool
+        self, conn: Connection, db: SqlContext, statement: Any, tokens: dict[Any, str], *, wait: bool
     ) -> dict[Any, datetime]:
-        """Lock the rows, and return the deadlines of the valid leases by id. The clock is read after the locks."""
-        statement = self._select_leases(db, [id_ for id_, _ in pairs]).with_for_update(skip_locked=not wait)
+        """Read the rows, and return the deadlines of the valid leases by id. `wait` reads the clock after the locks."""
         rows = conn.execute(statement).all()
         if not rows:
             return {}
         now = database_now(conn, db) if wait else candidates.now_of(conn, db, rows)
-        return self._valid_among(rows, dict(pairs), now)
+        return self._valid_among(rows, tokens, now)
 
     def _valid_leases(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
-        rows = conn.execute(self._select_leases(db, [id_ for id_, _ in pairs])).all()
-        return set(self._valid_among(rows, dict(pairs), candidates.now_of(conn, db, rows))) if rows else set()
+        tokens = dict(pairs)
+        return set(self._held(conn, db, self._select_holdable(db, list(tokens)), tokens, wait=False))
 
-    def _select_leases(self, db: SqlContext, ids: Sequence[Any]) -> Any:
+    def _open_and_held(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> set[Any]:
+        tokens = _tokens(settlements)
+        return set(self._held(conn, db, self._select_open(db, list(tokens)), tokens, wait=False))
+
+    def _select_open(self, db: SqlContext, ids: Sequence[Any]) -> Any:
+        return self._select_leases(db, ids, self.queue.open)
+
+    def _select_holdable(self, db: SqlContext, ids: Sequence[Any]) -> Any:
+        return self._select_leases(db, ids, self.queue.holdable)
+
+    def _select_leases(self, db: SqlContext, ids: Sequence[Any], conditions: Sequence[sa.ColumnElement[bool]]) -> Any:
         token = sa.null() if self._token is None else self._token
         attempt = sa.null() if self._attempt is None else self._attempt
         # Even a read that skips locked rows can wait for the table, and MySQL's usual clock stands still meanwhile.
@@ -335,7 +372,7 @@ class LeasedRows:
             attempt.label("rl_attempt"),
             now.label("rl_now"),
         )
-        return sa.select(*columns).where(candidates.by_ids_where(db, self.queue, ids, self.queue.open))
+        return sa.select(*columns).where(candidates.by_ids_where(db, self.queue, ids, conditions))
 
     def _valid_among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> dict[Any, datetime]:
         return {
@@ -372,10 +409,10 @@ class LeasedRows:
         *,
         repeated: bool,
     ) -> list[SettleResult]:
-        rest = [(s.id, s.token) for s in settlements if s.id not in held and s.id not in refused]
-        busy = self._valid_leases(conn, db, rest) if rest else set[Any]()
+        rest = [each for each in settlements if each.id not in held and each.id not in refused]
+        busy = self._open_and_held(conn, db, rest) if rest else set[Any]()
         done = (
-            self._already_settled(conn, db, [(id_, token) for id_, token in rest if id_ not in busy])
+            self._already_settled(conn, db, [(each.id, each.token) for each in rest if each.id not in busy])
             if repeated
             else set[Any]()
         )
@@ -391,7 +428,7 @@ class LeasedRows:
         if not pairs:
             return set()
         rows: dict[Any, Any] = {
-            row.rl_id: row for row in conn.execute(self._select_leases(db, [id_ for id_, _ in pairs]))
+            row.rl_id: row for row in conn.execute(self._select_open(db, [id_ for id_, _ in pairs]))
         }
         return {
             id_
@@ -403,6 +440,10 @@ class LeasedRows:
                 and _as_text(rows[id_].rl_token) == token.partition(":")[0]
             )
         }
+
+
+def _tokens(claims: Iterable[Settlement | LeaseRef]) -> dict[Any, str]:
+    return {each.id: each.token for each in claims}
 
 
 def _as_token(column: Column[Any], nonce: str) -> Any:

@@ -9,7 +9,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
-from rowlock.features.queue_tables.sql import candidates, settle
+from rowlock.features.queue_tables.sql import candidates, own_writes, settle
 from rowlock.features.queue_tables.sql.advisory_keys import free_last, release_keys, try_key
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
@@ -96,8 +96,10 @@ class RowLockedRows(LockedTable):
         return try_key(conn, db, key)
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write the attempts' outcomes. This transaction has the rows locked, so nobody has changed them."""
-        settle.write(conn, db, self.queue, settlements, counted=False)
+        """Write the attempts' outcomes. The rows are locked, so only a transactional handler can have changed them."""
+        may_be_closed = own_writes.in_handlers_transaction(conn) and self.queue.open
+        write = own_writes.write if may_be_closed else settle.write
+        write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:

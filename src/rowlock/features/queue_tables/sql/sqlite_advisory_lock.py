@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
-from rowlock.features.queue_tables.sql import candidates, settle, start_log
+from rowlock.features.queue_tables.sql import candidates, own_writes, settle, start_log
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.local_keys import TableKeys
 from rowlock.features.queue_tables.sql.row_errors import claimed, ended, transaction_or_savepoint
@@ -94,24 +94,28 @@ class ProcessLockedRows:
     def settle(
         self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
     ) -> list[SettleResult]:
-        """Write settlements. A row that is gone or done counts as lost, unless an earlier try may have settled it."""
+        """Write settlements. A row that is gone or done stays so. No other worker can have run it."""
         queue = self.queue
+        open_ids = partial(own_writes.open_ids, queue=queue)
 
         def write(some: Sequence[Settlement]) -> set[Any]:
-            ids = [settlement.id for settlement in some]
-            statement = sa.select(queue.id).where(candidates.by_ids_where(db, queue, ids, queue.open))
-            there = set(conn.scalars(statement))
+            there = open_ids(conn, db, some)
             mine = [settlement for settlement in some if settlement.id in there]
             if mine:
                 settle.write(conn, db, queue, mine, counted=True)
                 if queue.subscription.max_attempts is not None:
                     start_log.note_ends(conn, db, queue.name, mine)
-            return there
+            closed = [each for each in some if each.id not in there]
+            if own_writes.in_handlers_transaction(conn):
+                closed = own_writes.made_by_handler(conn, db, closed, open_ids)
+            closed_ids = [each.id for each in closed]
+            own_writes.release(conn, db, queue, closed_ids)
+            return there.union(closed_ids)
 
         with queue.in_utc(conn, db):
             there, refused = ended(conn, db, queue, settlements, write)
         results = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(there, SettleResult.SETTLED)
-        return [results.get(each.id, SettleResult.SETTLED if repeated else SettleResult.LOST) for each in settlements]
+        return [results.get(each.id, SettleResult.LOST) for each in settlements]
 
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False

@@ -15,7 +15,7 @@ from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.row_errors import is_refusal, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.driver_errors import is_outage, unavailable
+from rowlock.store.driver_errors import is_outage, server_message, unavailable
 from rowlock.store.sql_context import SqlContext
 
 
@@ -57,7 +57,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
             shown = shorten(error.statement or "", 300, placeholder="…")
             raise StartRefused(
                 f"Subscription {queue.name!r} can't {what} table {queue.table.fullname!r} of database {db.name!r} "
-                f"({_server_message(error)}). Check the table's columns, and the permissions of "
+                f"({server_message(error)}). Check the table's columns, and the permissions of "
                 f"{db.url.username or 'this program'}. The statement was: {shown}"
             ) from error
 
@@ -120,12 +120,3 @@ def _try(conn: Connection, db: SqlContext, act: Callable[[], object]) -> None:
     with suppress(_RollBackTrial), transaction_or_savepoint(conn, db):
         act()
         raise _RollBackTrial
-
-
-def _server_message(error: DBAPIError) -> str:
-    """Return the database's error message. It contains no row data, because the statement matched no row."""
-    cause = error.orig or error
-    cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers
-    words = next((each for each in reversed(cause.args) if isinstance(each, str) and each.strip()), "")
-    kind = type(cause).__name__
-    return f"{kind}: {words.strip().splitlines()[0]}" if words else kind

@@ -18,7 +18,7 @@ from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.types import NullType, TypeDecorator
 
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, RowLock
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.compiled import Statements
 from rowlock.features.queue_tables.sql.delays import MemoryDelays
@@ -56,6 +56,9 @@ class TableQueue:
         self.timing = timing
         self.fifo = subscription.fifo
         self._roles = subscription.table._definition.roles
+        keeps_rows = subscription.table._definition.done_condition is not None
+        self.admits_children = isinstance(self.claim, RowLock) and keeps_rows
+        """Whether a claim locks FOR NO KEY UPDATE on PostgreSQL, so that a handler can insert rows that refer to it."""
         self._db = db
         self._held: Collection[str] = ()
         self._in_flight: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
@@ -136,6 +139,14 @@ class TableQueue:
     def open(self) -> tuple[ColumnElement[bool], ...]:
         """The conditions for this subscription's rows that are neither done nor dead."""
         return (*self.mine, *self.description._definition.unfinished(self.table))
+
+    @cached_property
+    def holdable(self) -> tuple[ColumnElement[bool], ...]:
+        """The conditions for rows whose lease counts. A handler keeps it when it marks its row as done or dead."""
+        words = self.description._definition.status_values
+        if words is None:
+            return self.mine
+        return (*self.mine, sa.or_(*(self._roles["status"] == word for word in dict.fromkeys(words))))
 
     def _has_passed(self, db: SqlContext, role: str) -> list[ColumnElement[bool]]:
         """Return the condition that the time in this role's column has passed, if there is such a column."""

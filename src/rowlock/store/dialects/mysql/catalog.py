@@ -43,8 +43,17 @@ class MySQLCatalog(CatalogHooks):
         return set(conn.exec_driver_sql(_names("table_name", "tables", tables), (db.schema,)).scalars())
 
     def indexes_and_checks(self, conn: Connection, db: DialectContext, tables: Sequence[str]) -> set[str]:
-        both = _names("index_name", "statistics", tables), _names("constraint_name", "table_constraints", tables)
-        return set(conn.exec_driver_sql(" UNION ALL ".join(both), (db.schema, db.schema)).scalars())
+        indexes = _names("index_name, table_name, TRUE", "statistics", tables)
+        constraints = _names("constraint_name, table_name, FALSE", "table_constraints", tables)
+        rows = conn.exec_driver_sql(f"{indexes} UNION ALL {constraints}", (db.schema, db.schema)).all()
+        names = {name for name, _, _ in rows}
+        # MariaDB lists constraints only for a user with rights on the whole database. Even the primary key is missing.
+        with_indexes = {table for _, table, is_index in rows if is_index}
+        with_constraints = {table for _, table, is_index in rows if not is_index}
+        for table in with_indexes - with_constraints:
+            ddl = conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1]
+            names.update(re.findall(r"CONSTRAINT [`\"]?(\w+)", ddl))
+        return names
 
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()

@@ -77,6 +77,13 @@ class TableDialect:
         """Return the ids in `ids` whose server sessions still exist."""
         raise NotImplementedError
 
+    shows_row_waiters: ClassVar[bool] = False
+    """Whether every user may see who waits for a row. MySQL requires the PROCESS privilege for that."""
+
+    def row_waiters(self, conn: Connection, table: str, ids: Collection[Any]) -> set[tuple[Any, int]]:
+        """Return pairs of a session in `ids`, and the number of a session that waits for its row of `table`."""
+        raise NotImplementedError
+
     def end_session(self, conn: Connection, id_: Any) -> None:
         """Kill a server session whose client disconnected, so that a running statement doesn't keep its locks."""
 

@@ -16,12 +16,18 @@ from rowlock.store.dialects.base import digest
 
 _NAME = "s.pid || ' ' || CAST(extract(epoch FROM s.backend_start) * 1000000 AS bigint)"
 _NAMED = f"{_NAME} FROM pg_stat_get_activity(NULL) s WHERE {_NAME} = ANY(CAST(:ids AS text[]))"
+# The first session that waits for a row holds a tuple lock on it. In a partitioned table, that names the partition.
+_ROW_WAITERS = """
+SELECT l.pid, pg_blocking_pids(l.pid)
+  FROM pg_locks l JOIN pg_class c ON c.oid IN (l.relation, CAST(pg_partition_root(l.relation) AS oid))
+ WHERE l.locktype = 'tuple' AND l.granted AND c.relname = :table"""
 
 
 class PostgreSQLTables(TableDialect):
     """The hooks for PostgreSQL."""
 
     orders_nulls: ClassVar[bool] = True
+    shows_row_waiters: ClassVar[bool] = True
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
         if isinstance(underlying_type(column), sa.JSON):  # drivers parse JSON, so one bad value would fail the fetch
@@ -53,6 +59,11 @@ class PostgreSQLTables(TableDialect):
 
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
         return set(conn.scalars(text(f"SELECT {_NAMED}"), {"ids": list(ids)}))
+
+    def row_waiters(self, conn: Connection, table: str, ids: Collection[Any]) -> set[tuple[Any, int]]:
+        by_pid = {int(id_.partition(" ")[0]): id_ for id_ in ids}
+        waits = conn.execute(text(_ROW_WAITERS), {"table": table})
+        return {(by_pid[pid], waiter) for waiter, holders in waits for pid in holders if pid in by_pid}
 
     def end_session(self, conn: Connection, id_: Any) -> None:
         conn.execute(text(f"SELECT pg_terminate_backend(s.pid), {_NAMED}"), {"ids": [id_]})
