@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 import threading
 from collections.abc import Callable, Iterator
@@ -416,13 +417,44 @@ async def test_a_user_without_rights_is_told_how_to_migrate(enqueuers_url: str, 
                 app.databases["default"].run(migrations.check)
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
-def test_a_user_without_ddl_rights_leaves_no_mark(app: App, enqueuers_url: str, dialect: str) -> None:
-    # contract: S1
-    db, user = app.databases["default"], sa.make_url(enqueuers_url).username
-    grantee = user if dialect == "postgresql" else f"{user}@localhost"
+def grant_each_table(db: Store, url: str) -> str:
+    """Give the URL's user the rights of a worker, and return its name for a REVOKE."""
+    user = sa.make_url(url).username
+    grantee = f"{user}" if db.dialect.name == "postgresql" else f"{user}@localhost"
     for table in schema.metadata.tables:
         execute(db, f"GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {grantee}")
+    return grantee
+
+
+@pytest.mark.sql("mariadb")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
+async def test_a_worker_needs_rights_only_on_the_tables(
+    app: App, enqueuers_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: S1
+    db = app.databases["default"]
+    grantee = grant_each_table(db, enqueuers_url)
+    shop = Shop(App(enqueuers_url))
+    with closing(shop.app):
+        job = shop.note.enqueue()
+        async with shop.app.worker():
+            await wait_until_async(lambda: app.jobs.get(job.id).state == "succeeded")
+
+        execute(db, f"REVOKE INSERT ON rowlock_worker FROM {grantee}")
+        async with shop.app.worker():
+            await wait_until_async(lambda: re.search("is failing.*denied.*rowlock_worker", caplog.text))
+        await shop.app.aclose()
+
+        execute(db, "ALTER TABLE rowlock_job DROP CONSTRAINT rowlock_job_state")
+        with pytest.raises(NotMigrated, match="lacks rowlock_job_state"):
+            shop.app.databases["default"].run(migrations.verify_for_worker, thorough=True)
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
+def test_a_user_without_ddl_rights_leaves_no_mark(app: App, enqueuers_url: str) -> None:
+    # contract: S1
+    db = app.databases["default"]
+    grant_each_table(db, enqueuers_url)
     breaking = Migration("next", [AddColumn("rowlock_job", sa.Column("extra", sa.Integer))], breaking=True)
     with closing(Store("default", enqueuers_url)) as newer, pytest.MonkeyPatch.context() as patch:
         patch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, breaking))

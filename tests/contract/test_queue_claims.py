@@ -520,13 +520,13 @@ def test_a_single_write_waits_for_a_locked_row_and_then_checks_its_lease(
 
 
 @pytest.mark.databases("sqlite", reason="C6: elsewhere sessions lock the keys")
-def test_a_missing_row_counts_as_settled_only_in_a_repeated_settlement(live: Live) -> None:  # contract: C6
+def test_a_missing_row_counts_as_settled(live: Live) -> None:  # contract: C6, Q14
     mail = Queue(live, "advisory")
     mail.add("hello")
     with Hand(mail) as hand:
         [record] = hand.take()
         settlement = hand.said(record, Returned(None))
         assert hand.db.run(hand.form.settle_one, settlement) is SettleResult.SETTLED
-        assert hand.db.run(hand.form.settle_one, settlement) is SettleResult.LOST
+        assert hand.db.run(hand.form.settle_one, settlement) is SettleResult.SETTLED
         assert hand.db.run(hand.form.settle_one, settlement, repeated=True) is SettleResult.SETTLED
     assert mail.bodies() == []

@@ -14,11 +14,13 @@ import sqlalchemy as sa
 
 from rowlock import Ack, App, Backoff, Context, Dead, Drop, Outcome, Retry, Snooze
 from rowlock.errors import DatabaseUnavailable, StartRefused
+from rowlock.features.queue_tables.sql import delays
+from rowlock.model.attempts.settlement import Raised
 from rowlock.store.admin.pause import paused
 from rowlock.worker.process import startup
 from support.databases import Database
 from support.live import Live, hang_until_timeout
-from support.queue_tables import FORMS, Queue, skip_missing
+from support.queue_tables import FORMS, Hand, Queue, skip_missing
 from support.starting import prepare
 from support.waiting import wait_until_async, work_for
 
@@ -439,3 +441,36 @@ async def test_the_row_of_an_interrupted_handler_is_requeued_immediately(
     async with live.worker():
         await mail.until_empty()
     assert attempts == [1, 1]  # it had no fair chance: none is spent
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("action", ["CASCADE", "SET NULL", "NO ACTION"])
+async def test_a_dead_letter_table_is_refused_if_rows_refer_to_the_queue(live: Live, action: str) -> None:
+    # contract: Q6
+    mail = Queue(live, "lease", "attempt")
+    mail.execute(f"CREATE TABLE attachment (mail int, FOREIGN KEY (mail) REFERENCES mail (id) ON DELETE {action})")
+
+    @mail.subscribe(max_attempts=1, dead_letter=mail.letters())
+    def send(body: str) -> None: ...
+
+    with pytest.raises(StartRefused, match="'attachment' refers"):
+        async with live.worker():
+            pass
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(("max_delayed", "tried"), [(None, 1_500), (1_000, 1_000)])
+def test_the_backoff_of_many_failing_rows_holds(
+    live: Live, form: str, max_delayed: int | None, tried: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: Q5
+    monkeypatch.setattr(delays, "MAX_DELAYED", max_delayed or delays.MAX_DELAYED)
+    mail = Queue(live, form, "attempt", "group")
+    mail.fill(1_500, groups=1)
+    claimed: list[int] = []
+    with Hand(mail, batch_size=250) as hand:
+        while len(claimed) <= 1_500 and (records := hand.take(250)):
+            claimed += [record.id for record in records]
+            failures = [hand.said(record._replace(attempt=20), Raised(ConnectionError())) for record in records]
+            hand.settle(failures)  # a late attempt waits for five minutes
+    assert sorted(claimed) == list(range(1, tried + 1))

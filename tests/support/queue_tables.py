@@ -301,8 +301,10 @@ class Hand:
     def end(self, records: Sequence[Claimed], *ends: End) -> list[SettleResult]:
         """Settle the rows, with one outcome for all or one for each."""
         each = ends if len(ends) > 1 else (ends or (Returned(None),)) * len(records)
-        settlements = [self.said(record, end) for record, end in zip(records, each, strict=True)]
-        self._tokens -= {record.token for record in records}
+        return self.settle([self.said(record, end) for record, end in zip(records, each, strict=True)])
+
+    def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        self._tokens -= {settlement.token for settlement in settlements}
         if self._lock_session is not None:
             return self._lock_session.finish_with(settlements)
         return self.db.run(_call, self.form.settle, settlements)

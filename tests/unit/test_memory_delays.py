@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-from rowlock.features.queue_tables.sql.delays import MAX_DELAYED, MemoryDelays
+from rowlock.features.queue_tables.sql.delays import MAX_BESIDE_RUN_AT, MAX_DELAYED, MemoryDelays
 from rowlock.store.types import SYSTEM, Clock
 from support.jobtable import NOON
 
 IDS = range(MAX_DELAYED + 2)
 
 
-def still_delayed(clock: Clock) -> list[int]:
-    delays = MemoryDelays("mail", clock, 1, has_run_at=False, unlimited_retries=True)
+def too_many(clock: Clock, *, has_run_at: bool) -> MemoryDelays:
+    delays = MemoryDelays("mail", clock, 1, has_run_at=has_run_at, unlimited_retries=True)
     for id in IDS:
         delays.add(id, 3_600)
-    return sorted(delays.ids())
+    return delays
 
 
-def test_the_oldest_of_too_many_delays_end_early() -> None:
-    assert still_delayed(SYSTEM) == list(IDS[2:])
+def test_too_many_delays_pause_the_claims() -> None:  # contract: Q5
+    delays = too_many(SYSTEM, has_run_at=False)
+    assert (delays.ids(), delays.is_full) == (set(IDS), True)
+
+
+def test_bad_rows_never_pause_a_table_with_run_at() -> None:  # contract: Q7
+    delays = too_many(SYSTEM, has_run_at=True)
+    assert (delays.ids(), delays.is_full) == (set(IDS[-MAX_BESIDE_RUN_AT:]), False)
 
 
 def test_a_frozen_clock_keeps_all_delays_so_that_a_drain_ends() -> None:
-    assert still_delayed(Clock(lambda: NOON)) == list(IDS)
+    delays = too_many(Clock(lambda: NOON), has_run_at=True)
+    assert (delays.ids(), delays.is_full) == (set(IDS), False)

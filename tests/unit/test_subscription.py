@@ -715,6 +715,20 @@ def test_options_that_a_table_cannot_support_warn(
     assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, warnings, strict=True))
 
 
+@pytest.mark.parametrize(
+    ("id_type", "roles", "warns"),
+    [(sa.Uuid, {}, True), (sa.String(36), {}, True), (sa.Uuid, {"priority": "n"}, False), (sa.BigInteger, {}, False)],
+)
+def test_a_fifo_warns_of_ids_without_an_order(id_type: Any, roles: dict[str, Any], warns: bool) -> None:
+    # contract: Q9
+    columns = [sa.Column(name, sa.Integer) for name in ("account", "attempt", "n")]
+    outbox = sa.Table("outbox", sa.MetaData(), sa.Column("id", id_type, primary_key=True), *columns)
+    table = QueueTable(outbox, id="id", group="account", attempt="attempt", **roles)
+    warnings = list(startup_warnings(taking(dict, table, fifo=True)))
+    assert ["fifo=True" in each for each in warnings] == [True] * warns
+    assert list(startup_warnings(taking(dict, table))) == []
+
+
 def test_a_parameter_that_no_row_can_fill_is_refused() -> None:  # contract: Q4
     def of_none(mail: None) -> None: ...
     def two_contexts(mail: MailJob, ctx: Context, again: Context) -> None: ...

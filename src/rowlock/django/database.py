@@ -21,6 +21,7 @@ from typing_extensions import override
 from rowlock.django.connection import BorrowedConnection, django_errors
 from rowlock.django.dialects import vendor_of
 from rowlock.django.middleware import async_connections, sync_connections, transaction_guard
+from rowlock.django.model_rows import DjangoModelRows
 from rowlock.django.transaction import AtomicTransaction
 from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
@@ -191,6 +192,10 @@ class DjangoDatabase(Database):
     @override
     def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T]:
         return sync_to_async(function)()
+
+    @override
+    def model_rows(self, model: Any) -> DjangoModelRows:
+        return DjangoModelRows(model, self.alias)
 
     @contextmanager
     def _joined_atomically(self) -> Generator[Connection]:

@@ -103,3 +103,15 @@ class Skip:
 
 NO_CAP = 2**31 - 1
 """The `max_attempts` of a record that can be tried any number of times."""
+
+
+class ModelRows(Protocol):
+    """The rows of a web framework's model that is a queue table."""
+
+    def problem(self, *, deletes: bool, has_run_at: bool) -> str | None:
+        """Return why Rowlock's own SQL can't claim and settle these rows, or None if it can."""
+        ...
+
+    def load(self, field: str, ids: Sequence[Any]) -> list[Any]:
+        """Return the instances with these values in a unique field, in that order. Raises if one is missing."""
+        ...

@@ -9,6 +9,7 @@ from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, uses_locks
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
+from rowlock.model.helpers.django_models import model_of
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import address_of
 from rowlock.worker.runtime.threads import on_a_thread
@@ -50,6 +51,10 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
         return
     if why := _refused_form(subscription.table.claim, db):
         yield "claim", f"{subscription._definition.where}: {why}"
+    if why := _refused_transaction(subscription, db):
+        yield "transactional", f"{subscription._definition.where}: {why}"
+    if why := _refused_model(subscription, db):
+        yield "model", f"{subscription._definition.where}: {why}"
     if subscription.workers is not None and subscription.name in app.settings.job.queues:
         where = subscription._definition.where
         yield (
@@ -60,6 +65,34 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
             ),
         )
     yield from handler_problems(subscription, declared_lease(subscription.table.claim), db)
+
+
+def _refused_transaction(subscription: Subscription[Any], db: Database) -> str | None:
+    """Return why a transactional handler's transaction wouldn't include its writes through Django's ORM, or None."""
+    if not subscription.transactional:
+        return None
+    if subscription._definition.is_async and not db.has_async_transactions:
+        return "Django has no transactions in async code. Use a plain `def`."
+    # On SQLite, no connection holds the lock.
+    if db.has_lock_transactions or not db.dialect.has_server or not uses_locks(subscription.table.claim):
+        return None
+    cure = "Use claim=Lease(…)."
+    if subscription._definition.takes_instance:
+        cure = "Remove it, and save the row as done in your own atomic() block."
+    return f"transactional=True can't include the writes of Django's ORM while a lock holds the row. {cure}"
+
+
+def _refused_model(subscription: Subscription[Any], db: Database) -> str | None:
+    """Return why the table's Django model can't be a queue. Only at the start are all related models known."""
+    if (model := model_of(subscription.table.table)) is None:
+        return None
+    if (rows := db.model_rows(model)) is None:
+        return f"{model.__name__} is a Django model. Subscribe with the project's application, `rowlock.django.app`."
+    definition = subscription.table._definition
+    moves_rows = subscription.dead_letter is not None and subscription.dead_letter.table is not None
+    return rows.problem(
+        deletes=definition.done_condition is None or moves_rows, has_run_at="run_at" in definition.roles
+    )
 
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:

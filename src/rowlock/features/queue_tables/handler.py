@@ -27,11 +27,13 @@ from rowlock.worker.setup.lease_length import LEASE_MARGIN, covering
 class RowHandler(HandlerSpec):
     """The handler of a subscription."""
 
-    def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
+    def __init__(self, db: Database, subscription: Subscription[Any], overrun_s: float) -> None:
         self.name = subscription.name
         self.handler = lambda row, context: subscription.handler(
             *subscription._definition.signature.arguments(row, context)
         )
+        if subscription._definition.takes_instance:
+            self.handler = _with_instances(db, subscription, self.handler)
         self.is_async = subscription._definition.is_async
         self.wants_context = subscription._definition.signature.wants_context
         self.transactional = subscription.transactional
@@ -39,6 +41,28 @@ class RowHandler(HandlerSpec):
         self.leased = isinstance(subscription.table.claim, Lease)
         self.overrun_s = overrun_s
         self.decode = _reader(subscription)
+
+
+def _with_instances(
+    db: Database, subscription: Subscription[Any], call: Callable[[Any, Any], Any]
+) -> Callable[[Any, Any], Any]:
+    """Return `call` for ids instead of a Django model's instances.
+
+    The instances are loaded after the claim, so that their `save()` doesn't undo the claim's status and attempt.
+    """
+    rows = db.model_rows(subscription.table.model)
+    field = subscription.table._definition.roles["id"].key
+
+    def load(given: Any) -> Any:
+        assert rows is not None  # the start is refused otherwise
+        return rows.load(field, given) if subscription.batch_size else rows.load(field, [given])[0]
+
+    async def acall(given: Any, context: Any) -> Any:
+        loading = db.on_framework_thread(lambda: load(given))
+        assert loading is not None
+        return await call(await loading, context)
+
+    return acall if subscription._definition.is_async else lambda given, context: call(load(given), context)
 
 
 def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
@@ -65,7 +89,7 @@ class RowRegistry:
         overrun = subscription.overrun or timedelta(milliseconds=job.overrun_ms or 0) or lease
         poll = subscription.poll or timedelta(milliseconds=job.poll_ms)
         self.timing = Timing(whole_ms(lease), whole_ms(subscription.timeout), whole_ms(poll))
-        self._spec = RowHandler(subscription, overrun.total_seconds())
+        self._spec = RowHandler(db, subscription, overrun.total_seconds())
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
     def spec_of(self, record: Claimed) -> HandlerSpec:

@@ -41,7 +41,7 @@ def describe(model: Any, *, what: str) -> sa.Table:
     if meta.abstract or meta.proxy:  # a proxy's manager often hides rows that Rowlock would take
         raise DeclarationError(f"{what}: {model.__name__} has no table of its own. Pass a concrete model.")
     columns = [
-        sa.Column(field.column, _type_of(field), key=field.name, nullable=field.null)
+        sa.Column(field.column, _type_of(field), key=field.name, nullable=field.null, unique=field.unique)
         for field in meta.local_concrete_fields
     ]
     primary_key = sa.PrimaryKeyConstraint(*(field.name for field in meta.pk_fields))

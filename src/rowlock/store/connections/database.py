@@ -38,6 +38,7 @@ from rowlock.store.driver_errors import is_outage, lock_timeouts_translated, tra
 from rowlock.store.feature import StoreFeature
 from rowlock.store.migrations import blame_version
 from rowlock.store.process_lock import ProcessLock
+from rowlock.store.protocols import ModelRows
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import SYSTEM, Clock
@@ -327,6 +328,10 @@ class Database(SqlContext):
 
     def framework_transaction(self, source: Any, timeout_s: float | None) -> AbstractContextManager[Any] | None:
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
+        return None
+
+    def model_rows(self, model: Any) -> ModelRows | None:
+        """Return the rows of a Django model, or None if this database isn't Django's."""
         return None
 
     @contextmanager

@@ -65,8 +65,8 @@ class TableDefinition:
 class QueueTable:
     """A table of your own that Rowlock consumes as a queue. The table, its DDL and its rows stay yours.
 
-    `table` is a SQLAlchemy Table or a mapped class. Name the column of each role, or give the Column or the mapped
-    attribute. Only `id` is required. Without a role, its behaviour is switched off.
+    `table` is a SQLAlchemy Table, a mapped class or a Django model. Name the column or field of each role, or give the
+    Column or the mapped attribute. Only `id` is required. Without a role, its behaviour is switched off.
 
     - `id` names a row. `payload` is the handler's input; without it, the handler takes the row.
     - `group` divides the rows between subscriptions. `partition` keeps rows with the same value in order within one
@@ -79,7 +79,7 @@ class QueueTable:
     - `lease` and `token` are for the claim strategy `Lease`. `headers` go to the handler's Context.
 
     `claim` is RowLock() (the default; PostgreSQL, MySQL, MariaDB), Lease(…) or AdvisoryLock("accounts-{account}").
-    Raises `DeclarationError`.
+    A handler that takes an instance of a Django model needs an AdvisoryLock. Raises `DeclarationError`.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class QueueTable:
             table, what=f"QueueTable ({self._site})", shared_table_hint=", and tell the rows apart by a group column"
         )
         self.model: type | None = table if isinstance(table, type) else None
-        """The mapped class, if one was given."""
+        """The mapped class or Django model, if one was given."""
         self.name = f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
         """The table's name, with its schema if it is declared with one."""
         what = f"QueueTable of {self.name!r} ({self._site})"

@@ -93,7 +93,7 @@ def _refuse_ambiguous(column: Column[Any], described: object, table: Table[Any],
 
 def _keys(described: object, table: Table[Any]) -> Iterator[list[str]]:
     """Yield the column names of the primary key and of each unique key. Yield nothing without a primary key."""
-    mapper: Any = None if described is table else sa.inspect(described)
+    mapper: Any = None if described is table else sa.inspect(described, raiseerr=False)
     primary = list(table.primary_key.columns) or ([] if mapper is None else mapper.primary_key)
     if not primary:
         return

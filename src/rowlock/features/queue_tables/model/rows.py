@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Any, NamedTuple, cast, get_args, get_origin
 
 import sqlalchemy as sa
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Lease
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.model.helpers.columns import table_of
+from rowlock.model.helpers.django_models import is_django_model, model_of
 from rowlock.model.helpers.validation import short_repr
 from rowlock.model.payload.codec import WireType, bytes_of, wire_type
 from rowlock.model.payload.model_id import is_mapped
@@ -24,6 +27,8 @@ class Codec(NamedTuple):
     """Turns the stored value into the handler's input. Raises `CorruptPayload`."""
     encode: Callable[[Any], str | bytes] | None = None
     """Turns an input into the payload. Raises `EncodeError`. None if the handler takes the row."""
+    takes_instance: bool = False
+    """Whether the handler takes an instance of a Django model. `decode` then returns only its id."""
 
 
 _ANY_VALUES = (), (str, Any), (str, object)
@@ -55,8 +60,10 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
     `where` begins each message and names the parameter. `names` is the namespace for resolving annotations. Raises
     `DeclarationError`.
     """
-    mapped = isinstance(annotation, type) and is_mapped(annotation)
+    mapped = isinstance(annotation, type) and (is_mapped(annotation) or is_django_model(annotation))
     if "payload" not in table._definition.roles:
+        if is_django_model(annotation):
+            return _instance_codec(annotation, table, where=where)
         if mapped:
             return Codec(_model_reader(annotation, table, where=where))
         if (get_origin(annotation) or annotation) in (Mapping, dict) and get_args(annotation) in _ANY_VALUES:
@@ -105,6 +112,27 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
         )
 
     return Codec(read, write)
+
+
+def _instance_codec(model: type, table: QueueTable, *, where: str) -> Codec:
+    """Return the codec for a handler that takes an instance of a Django model, and may save it."""
+    if model is not model_of(table.table):
+        raise DeclarationError(
+            f"{where} is {model.__name__}, but the QueueTable of {table.name!r} wasn't given that model. Use the same "
+            "model in both places."
+        )
+    id_ = table._definition.roles["id"]
+    if not isinstance(table.claim, AdvisoryLock):
+        harm = "wait for the row lock forever"
+        columns = ""
+        if isinstance(table.claim, Lease):
+            harm = "write an old lease back"
+            columns = ", without lease= and token="
+        raise DeclarationError(
+            f"{where} is an instance of {model.__name__}, and under {table.claim!r} its save() would {harm}. Use "
+            f'claim=AdvisoryLock("{table.table.name}-{{{id_.key}}}"){columns}.'
+        )
+    return Codec(itemgetter(id_.name), takes_instance=True)
 
 
 def _model_reader(model: type, table: QueueTable, *, where: str) -> Callable[[Any], Any]:

@@ -69,6 +69,11 @@ class SubscriptionDefinition:
         """Whether the handler is a coroutine function."""
         return self.signature.is_async
 
+    @property
+    def takes_instance(self) -> bool:
+        """Whether the handler takes an instance of a Django model, which the worker loads after the claim."""
+        return self.codec is not None and self.codec.takes_instance
+
     def read_payload(self, raw: object) -> Any:
         """Return one row's input, from the stored payload or from the row as a dict of its columns.
 

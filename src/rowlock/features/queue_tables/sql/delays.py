@@ -14,7 +14,7 @@ from rowlock.store.types import Clock
 MAX_DELAYED = 10_000
 """Max delayed rows of a table without `run_at`. Each claim lists them all, so claims pause at this number."""
 MAX_BESIDE_RUN_AT = 1_000
-"""Max delayed rows of a table with `run_at`, which holds their back-off. Beyond this, the oldest entries are dropped."""
+"""Max delayed rows of a table with `run_at`, which holds their back-off. Beyond this, the oldest are dropped."""
 SHORTEST_STEP_S = 1e-6
 """A delay that is over as soon as the test clock moves at all."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})

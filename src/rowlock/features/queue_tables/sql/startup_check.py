@@ -15,6 +15,7 @@ from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.row_errors import is_refusal, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.store import foreign_keys
 from rowlock.store.driver_errors import is_outage, server_message, unavailable
 from rowlock.store.sql_context import SqlContext
 
@@ -48,6 +49,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
         raise StartRefused(f"subscription {queue.name!r}: {why}")
     if dead is not None and dead.table is not None:
         _refuse_narrow(conn, queue, dead.table)
+        _refuse_referred_to(conn, db, queue)
     for what, act in _trial_statements(conn, db, queue):
         try:
             _try(conn, db, act)
@@ -93,6 +95,19 @@ def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
             f"Subscription {queue.name!r}: the dead-letter table {target.fullname!r} has no column "
             f"{' or '.join(map(repr, lost))}. It needs all columns of {queue.table.fullname!r}, so add the missing "
             "ones."
+        )
+
+
+def _refuse_referred_to(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
+    """Raise `StartRefused` if a foreign key refers to a queue table whose rows move to a dead-letter table.
+
+    The move deletes the row. That would delete or detach the rows that refer to it, or fail because of them.
+    """
+    if keys := foreign_keys.keys_to(conn, db, foreign_keys.name_of(conn, queue.table)):
+        raise StartRefused(
+            f"Subscription {queue.name!r} can't move rows to a dead-letter table, because table "
+            f"{str(keys[0].table)!r} refers to them. Keep dead rows in {queue.table.fullname!r}, with a status column "
+            "or a dead-letter group."
         )
 
 

@@ -250,8 +250,13 @@ class TableQueue:
         if payload is not None:
             selected.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
         elif self.subscription._definition.takes_row:
-            selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
+            selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self._row_columns)]
         return (self.id.label("rl_id"), *selected)
+
+    @cached_property
+    def _row_columns(self) -> Sequence[Column[Any]]:
+        """The columns for a handler that takes the row. Django loads an instance itself, so it needs only the id."""
+        return [self.id] if self.subscription._definition.takes_instance else list(self.table.c)
 
     @cached_property
     def clock(self) -> ColumnElement[Any]:
@@ -266,8 +271,8 @@ class TableQueue:
             return _decoded_payload(conn, payload, row.rl_payload)
         if not self.subscription._definition.takes_row:
             return None
-        first = len(self.columns) - len(self.table.c)
-        return dict(zip((column.name for column in self.table.c), row[first:], strict=True))
+        first = len(self.columns) - len(self._row_columns)
+        return dict(zip((column.name for column in self._row_columns), row[first:], strict=True))
 
     # --- keys ----------------------------------------------------------------------------------------------
 
