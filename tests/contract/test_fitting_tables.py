@@ -441,8 +441,11 @@ async def test_a_worker_needs_rights_only_on_the_tables(
             await wait_until_async(lambda: app.jobs.get(job.id).state == "succeeded")
 
         execute(db, f"REVOKE INSERT ON rowlock_worker FROM {grantee}")
+        execute(db, f"REVOKE UPDATE ON rowlock_job FROM {grantee}")
+        shop.note.enqueue()
         async with shop.app.worker():
-            await wait_until_async(lambda: re.search("is failing.*denied.*rowlock_worker", caplog.text))
+            await wait_until_async(lambda: re.search("lacks a right.*denied.*rowlock_worker", caplog.text))
+            await wait_until_async(lambda: re.search("is failing.*denied.*rowlock_job", caplog.text))
         await shop.app.aclose()
 
         execute(db, "ALTER TABLE rowlock_job DROP CONSTRAINT rowlock_job_state")

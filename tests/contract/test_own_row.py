@@ -31,13 +31,15 @@ SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Q14: S
 WRITES = {
     "notes": "UPDATE mail SET note = 'sent'",
     "finishes": "UPDATE mail SET status = 'done'",
+    "stamps": "UPDATE mail SET processed_at = '2030-01-01 00:00:00.000000'",
     "gives up": "UPDATE mail SET status = 'dead'",
     "holds": "UPDATE mail SET status = 'on hold'",
     "passes on": "UPDATE mail SET kind = 'next', status = 'waiting'",
     "deletes": "DELETE FROM mail",
 }
 """What a handler does to its row, by the row's payload."""
-AFTERWARDS = {"notes": "done", "finishes": "done", "gives up": "dead", "holds": "on hold", "passes on": "waiting"}
+DONE = ["notes", "finishes", "stamps"]
+AFTERWARDS = dict.fromkeys(DONE, "done") | {"gives up": "dead", "holds": "on hold", "passes on": "waiting"}
 
 
 @pytest.fixture(params=FORMS[::-1])
@@ -88,7 +90,7 @@ async def each_row_runs_once(live: Live, mail: Queue) -> None:
     assert not live.told("lost")
     assert len(live.told("claimed")) == len(WRITES)
     assert {row.body: row.status for row in mail.rows()} == AFTERWARDS
-    assert [row.body for row in mail.rows() if row.processed_at] == ["notes", "finishes"]
+    assert [row.body for row in mail.rows() if row.processed_at] == DONE
     assert not any(getattr(row, "locked_until", None) for row in mail.rows())
 
 
@@ -156,7 +158,7 @@ async def test_the_same_write_by_another_program_rolls_the_handler_back(
     async with live.worker():
         await wait_until_async(lambda: len(live.told("settled") + live.told("lost")) == len(WRITES))
     assert mail.rows(effects) == [(list(WRITES).index("notes"),)]
-    assert {row.body: row.status for row in mail.rows()} == AFTERWARDS
+    assert {row.body: row.status for row in mail.rows()} == AFTERWARDS | {"stamps": "running"}
 
 
 def test_a_finished_row_keeps_its_lease_until_that_ends(live: Live) -> None:
@@ -169,7 +171,7 @@ def test_a_finished_row_keeps_its_lease_until_that_ends(live: Live) -> None:
         with hand.connection() as connection:
             for body in WRITES:
                 write(connection, body)
-        assert {mail.row(id_).body for id_ in hand.renew(records)} == {"notes", "finishes", "gives up"}
+        assert {mail.row(id_).body for id_ in hand.renew(records)} == {*DONE, "gives up"}
         clock.move(seconds=30)
         assert hand.end(records, Returned(None)) == [SettleResult.LOST] * len(WRITES)
 

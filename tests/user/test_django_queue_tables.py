@@ -173,6 +173,26 @@ with override_settings(USE_TZ=False):
     assert ("Asia/Tokyo" in refusal(queue(Mail), Mail)) == (connection.vendor != "postgresql")
 """
 
+IN_A_TEST = """
+from django.test import TestCase
+from rowlock import AdvisoryLock, QueueTable
+from rowlock.django import app
+from rowlock.django.testing import drain
+from shop.models import Note, texts
+
+@app.subscribe(QueueTable(Note, id="id", status="text", claim=AdvisoryLock("{id}")))
+def read(note: Note) -> None:
+    note.text = note.data["next"]
+    note.save(update_fields=["text"])
+
+class Notes(TestCase):
+    def test_a_drain_runs_them(self):
+        for word in ("running", "dead"):
+            Note.objects.create(text="waiting", data={"next": word})
+        drain()
+        self.assertEqual(texts(), ["done", "dead"])
+"""
+
 KILLED_ONCE = """
 import os, signal
 from pathlib import Path
@@ -206,6 +226,13 @@ def test_a_transaction_includes_the_orms_writes(database: Database, driver: str,
 def test_what_cannot_work_is_refused(database: Database, tmp_path: Path) -> None:
     # contract: Q15
     Site(tmp_path, database.url).run(MODELS + REFUSALS)
+
+
+def test_a_drain_hands_out_instances(database: Database, tmp_path: Path) -> None:
+    # contract: Q15, G4
+    site = Site(tmp_path, database.url)
+    (site.folder / "test_notes.py").write_text(IN_A_TEST)
+    assert "Ran 1 test" in site.manage("test", "test_notes", "--noinput")
 
 
 def test_the_guides_letter_is_sent_despite_a_kill(database: Database, tmp_path: Path) -> None:

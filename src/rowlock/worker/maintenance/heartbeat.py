@@ -9,6 +9,7 @@ from importlib.metadata import PackageNotFoundError, version
 
 from rowlock.errors import NotMigrated, TablesTooNew
 from rowlock.store.connections.database import Database
+from rowlock.store.driver_errors import missing_right
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import verify_version
 from rowlock.store.workers import in_namespace, write_alive, write_end
@@ -68,7 +69,9 @@ class HeartbeatWriter(Service):
                 await self._check_version()
             await self._write()
             await self._free_jobs_of_dead_workers()
-        except DATABASE_FAILURES:  # the other services report the outage
+        except DATABASE_FAILURES as error:  # the other services report an outage, but don't use these tables
+            if denial := missing_right(self.db, error):
+                self.db.warn_once("database %r: the heartbeat lacks a right (%s). Grant it.", self.db.name, denial)
             return RETRY_S
         return PAUSE_S
 

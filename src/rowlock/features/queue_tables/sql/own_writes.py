@@ -65,7 +65,7 @@ def write(
 
 
 def release(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
-    """Clear the leases of rows that are no longer open. If a row is done by `status`, it also gets `processed_at`."""
+    """Clear the leases of rows that are no longer open. A row that is done gets both `status` and `processed_at`."""
     if not ids:
         return
     if (lease := queue.column("lease")) is not None:
@@ -75,4 +75,6 @@ def release(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[A
     words = queue.description._definition.status_values
     if status is not None and words is not None and processed is not None:
         lacks_time = by_ids_where(db, queue, ids, [status == words.done, processed.is_(None)])
+        lacks_status = by_ids_where(db, queue, ids, [status == words.running, processed.is_not(None)])
+        conn.execute(sa.update(queue.table).where(lacks_status).values({status: words.done}))
         conn.execute(sa.update(queue.table).where(lacks_time).values({processed: queue.in_ms(db, processed, 0)}))
