@@ -158,8 +158,8 @@ for form in FORMS:
 assert ("your own atomic()" in refusal(queue(Mail), Mail, transactional=True)) == has_server
 assert "async code" in refusal(queue(Mail, "lease", payload="body"), is_async=True, transactional=True, timeout=5)
 
-assert "shop.Child" in refusal(queue(Parent), Parent)
-assert "shop.Child" in refusal(queue(Parent, status="status"), Parent, max_attempts=1, dead_letter="failed")
+assert "shop_child" in refusal(queue(Parent), Parent)
+assert "shop_child" in refusal(queue(Parent, status="status"), Parent, max_attempts=1, dead_letter="failed")
 assert refusal(queue(Parent, status="status"), Parent) == refusal(queue(Parent, processed_at="until"), Parent) == ""
 
 class Elsewhere:

@@ -9,9 +9,10 @@ from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, uses_locks
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
-from rowlock.model.helpers.django_models import model_of
+from rowlock.model.helpers.django_models import model_of, table_name
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import address_of
+from rowlock.store.foreign_keys import TableName
 from rowlock.worker.runtime.threads import on_a_thread
 from rowlock.worker.runtime.timeouts import with_timeout
 from rowlock.worker.setup.application import AppView
@@ -73,8 +74,8 @@ def _refused_transaction(subscription: Subscription[Any], db: Database) -> str |
         return None
     if subscription._definition.is_async and not db.has_async_transactions:
         return "Django has no transactions in async code. Use a plain `def`."
-    # On SQLite, no connection holds the lock.
-    if db.has_lock_transactions or not db.dialect.has_server or not uses_locks(subscription.table.claim):
+    # The transaction is on the connection that holds the lock, which the ORM can't use. On SQLite, there is none.
+    if db.orm is None or not db.dialect.has_server or not uses_locks(subscription.table.claim):
         return None
     cure = "Use claim=Lease(…)."
     if subscription._definition.takes_instance:
@@ -86,13 +87,24 @@ def _refused_model(subscription: Subscription[Any], db: Database) -> str | None:
     """Return why the table's Django model can't be a queue. Only at the start are all related models known."""
     if (model := model_of(subscription.table.table)) is None:
         return None
-    if (rows := db.model_rows(model)) is None:
+    if db.orm is None:
         return f"{model.__name__} is a Django model. Subscribe with the project's application, `rowlock.django.app`."
+    if why := db.orm.refusal(model):
+        return f"{model.__name__} can't be a queue table, because {why}. Route both to the same database."
     definition = subscription.table._definition
     moves_rows = subscription.dead_letter is not None and subscription.dead_letter.table is not None
-    return rows.problem(
-        deletes=definition.done_condition is None or moves_rows, has_run_at="run_at" in definition.roles
-    )
+    deletes_rows = definition.done_condition is None or moves_rows
+    if deletes_rows and (keys := db.orm.keys_to(TableName(*table_name(model)), None)):
+        return (
+            f"Rowlock would delete rows of {model.__name__} with plain SQL, but rows of {str(keys[0].table)!r} belong "
+            "to them. Keep them in their table: set status= in the QueueTable, and use no dead-letter table."
+        )
+    if "run_at" in definition.roles and (zone := db.orm.local_zone()):
+        return (
+            f"Django stores the times of {model.__name__} in {zone}, but Rowlock reads run_at as UTC. Use "
+            "USE_TZ = True without a TIME_ZONE in DATABASES, or remove run_at=."
+        )
+    return None
 
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:

@@ -50,12 +50,12 @@ def _with_instances(
 
     The instances are loaded after the claim, so that their `save()` doesn't undo the claim's status and attempt.
     """
-    rows = db.model_rows(subscription.table.model)
+    model = subscription.table.model
     field = subscription.table._definition.roles["id"].key
 
     def load(given: Any) -> Any:
-        assert rows is not None  # the start is refused otherwise
-        return rows.load(field, given) if subscription.batch_size else rows.load(field, [given])[0]
+        assert db.orm is not None  # the start is refused otherwise
+        return db.orm.load(model, field, given) if subscription.batch_size else db.orm.load(model, field, [given])[0]
 
     async def acall(given: Any, context: Any) -> Any:
         loading = db.on_framework_thread(lambda: load(given))

@@ -37,8 +37,8 @@ from rowlock.store.driver.interrupts import abort, cancellable, interrupt_in
 from rowlock.store.driver_errors import is_outage, lock_timeouts_translated, translated, unavailable
 from rowlock.store.feature import StoreFeature
 from rowlock.store.migrations import blame_version
+from rowlock.store.orm import Orm
 from rowlock.store.process_lock import ProcessLock
-from rowlock.store.protocols import ModelRows
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import SYSTEM, Clock
@@ -80,10 +80,10 @@ class Database(SqlContext):
     wrong_database_advice = "pass a connection to that database"
     has_async_transactions = True
     """Whether an async handler's transaction includes the application's writes."""
-    has_lock_transactions = True
-    """Whether a transaction on the connection that holds a row's lock includes the application's writes."""
     has_own_connections = True
     """Whether `run` uses a connection of Rowlock's own, which doesn't see a handler's uncommitted writes."""
+    orm: Orm | None = None
+    """The ORM of the web framework that has configured this database."""
 
     def __init__(
         self,
@@ -330,9 +330,9 @@ class Database(SqlContext):
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
         return None
 
-    def model_rows(self, model: Any) -> ModelRows | None:
-        """Return the rows of a Django model, or None if this database isn't Django's."""
-        return None
+    def run_with_orm(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `run`, but in a transaction of `orm`. Call it on a thread of its own, whose connections it closes."""
+        return self.run(function, *args, **kwargs)
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
