@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload
-from rowlock.features.queue_tables.lock_sessions.waiters import explain_lock_timeout
-from rowlock.features.queue_tables.model.claim_forms import DEFAULT_LEASE, Lease, RowLock, declared_lease
+from rowlock.features.queue_tables.model.claim_forms import (
+    DEFAULT_LEASE,
+    OWN_LOCK_ADVICE,
+    Lease,
+    RowLock,
+    declared_lease,
+)
 from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
@@ -16,6 +22,7 @@ from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.attempts.outcomes import Dead, Retry
 from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, TimedOut, is_retried
 from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.messages.error_text import causes
 from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import Settings, configured_lease
 from rowlock.store.connections.database import Database
@@ -112,7 +119,7 @@ class RowRegistry:
             on_decode_error=subscription.on_decode_error,
         )
         if isinstance(subscription.table.claim, RowLock) and isinstance(end, Raised | TimedOut):
-            explain_lock_timeout(self.db, subscription.name, end.error if isinstance(end, Raised) else end.stopped)
+            _explain_lock_timeout(self.db, subscription.name, end.error if isinstance(end, Raised) else end.stopped)
         if isinstance(end, Blocked):
             goes = self._end if settlement.state is State.DEAD else "it will be retried later"
             log.warning(
@@ -149,6 +156,20 @@ class RowRegistry:
         if dies and issubclass(type(answer), Retry):
             return f"its handler asked for a retry, but the row has no attempts left, so {self._end}"
         return None
+
+
+def _explain_lock_timeout(db: Database, subscription: str, error: BaseException | None) -> None:
+    """Warn once if the server's lock timeout has caused the error of a handler that runs under a `RowLock`."""
+    has_timed_out = False
+    with suppress(Exception):  # reading a user's exception can raise anything
+        has_timed_out = any(db.dialect.errors.is_lock_timeout(each) for each in causes(error))
+    if has_timed_out:
+        db.warn_once(
+            "subscription %r: the handler's wait for a lock has timed out. If it writes its own row on another "
+            "connection, or a row that refers to it, it waits for its own RowLock. %s",
+            subscription,
+            OWN_LOCK_ADVICE,
+        )
 
 
 def row_lease(subscription: Subscription[Any], settings: Settings, db: Database) -> timedelta:

@@ -6,23 +6,21 @@ The server sees no deadlock in that. The wait isn't ended, because it looks the 
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from time import monotonic
 from typing import Any
 
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.lock_sessions.session import Session
+from rowlock.features.queue_tables.model.claim_forms import OWN_LOCK_ADVICE
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.model.messages.error_text import causes
 from rowlock.model.messages.log import log
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import SqlContext
 
 CHECK_EVERY_S = 2.0
 WARN_EVERY_S = 300.0
-_CURE = "Use claim=AdvisoryLock(…), or write through ctx.connection with transactional=True."
 
 
 class RowWaiters:
@@ -58,22 +56,8 @@ class RowWaiters:
                 self._queue.name,
                 waiter,
                 " or ".join(str(record.id) for record in session.records),
-                _CURE,
+                OWN_LOCK_ADVICE,
             )
 
     def _read(self, conn: Connection, db: SqlContext, ids: Collection[Any]) -> set[tuple[Any, int]]:
         return table_dialect(db).row_waiters(conn, self._queue.table.name, ids)
-
-
-def explain_lock_timeout(db: SqlContext, subscription: str, error: BaseException | None) -> None:
-    """Warn once if the server's lock timeout has caused the error of a handler that runs under a `RowLock`."""
-    has_timed_out = False
-    with suppress(Exception):  # reading a user's exception can raise anything
-        has_timed_out = any(db.dialect.errors.is_lock_timeout(each) for each in causes(error))
-    if has_timed_out:
-        db.warn_once(
-            "subscription %r: the handler's wait for a lock has timed out. If it writes its own row on another "
-            "connection, or a row that refers to it, it waits for its own RowLock. %s",
-            subscription,
-            _CURE,
-        )
