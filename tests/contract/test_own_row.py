@@ -262,7 +262,7 @@ async def test_only_a_wait_for_the_row_lock_gets_a_warning(
         saves.set()
         await wait_until_async(lambda: live.told("settled"))
     [warning] = warnings(caplog)
-    assert "waiting for the RowLock of running row 1" in warning
+    assert "waiting for the lock on running row 1" in warning
     assert "AdvisoryLock" in warning
 
 

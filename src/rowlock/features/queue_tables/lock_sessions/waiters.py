@@ -51,8 +51,8 @@ class RowWaiters:
             session, waiter = lasting.pop()
             self._next_check = monotonic() + WARN_EVERY_S
             log.warning(
-                "subscription %r: database session %d is waiting for the RowLock of running row %s. If that is the "
-                "handler's own write, it can never finish. %s",
+                "subscription %r: database session %d is waiting for the lock on running row %s. If that is the "
+                "handler's own write, it can never finish under a RowLock. %s",
                 self._queue.name,
                 waiter,
                 " or ".join(str(record.id) for record in session.records),
