@@ -429,6 +429,18 @@ def queue_tables(s: Scene) -> None:
         mail.metadata.drop_all(s.engine)
 
 
+@scenario
+def rows_that_their_handlers_have_finished(s: Scene) -> None:
+    mail = Queue(SimpleNamespace(store=s.store, database=s.database), "lease", "status", "processed_at")
+    first, _ = mail.add("finished", "open", status="waiting")
+    with Hand(mail) as hand:
+        records = hand.take(2)
+        mail.update(mail.table.c.id == first, status="done")
+        s.write(hand.end, records)
+    assert all(row.processed_at and not row.locked_until for row in mail.rows())
+    mail.metadata.drop_all(s.engine)
+
+
 def _in_session(hand: Hand, write: Callable[..., object], *args: Any) -> None:
     try:
         write(*args)
