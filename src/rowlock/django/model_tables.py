@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from django.apps import apps
-from django.db import models, router
+from django.db import connections, models, router
 
 from rowlock.model.helpers.django_models import table_name
 from rowlock.store.dialects.time_columns import Key
@@ -49,6 +49,18 @@ class DjangoOrm:
         except (models.ProtectedError, models.RestrictedError):
             raise StillReferenced from None
         return deleted.get(model._meta.label, 0)
+
+    def load(self, model: Any, field: str, ids: Sequence[Any]) -> list[Any]:
+        """Return the instances with these values in a unique field, in that order. Raises `DoesNotExist`."""
+        # A manager may hide rows, and a router may send reads to a replica.
+        rows = models.QuerySet[Any](model, using=self._alias)
+        found = rows.in_bulk(ids, field_name=field) if len(ids) > 1 else {}
+        return [found[id_] if id_ in found else rows.get(**{field: id_}) for id_ in ids]
+
+    def local_zone(self) -> str | None:
+        """Return the zone of the times that Django stores without one, or None if there are none outside of UTC."""
+        wrapper: Any = connections[self._alias]
+        return None if wrapper.features.supports_timezones or wrapper.timezone_name == "UTC" else wrapper.timezone_name
 
 
 def _name_of(model: Any) -> TableName:

@@ -34,3 +34,11 @@ class Orm(Protocol):
     def delete(self, model: Any, keys: Sequence[Key]) -> int:
         """Delete rows with the ORM's cascades and signals, inside `run`. Return how many. Raises `StillReferenced`."""
         ...
+
+    def load(self, model: Any, field: str, ids: Sequence[Any]) -> list[Any]:
+        """Return the instances with these values in a unique field, in that order. Raises if one is missing."""
+        ...
+
+    def local_zone(self) -> str | None:
+        """Return the zone of the times that the ORM stores without one, or None if there are none outside of UTC."""
+        ...

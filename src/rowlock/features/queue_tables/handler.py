@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload
-from rowlock.features.queue_tables.model.claim_forms import DEFAULT_LEASE, Lease, declared_lease
+from rowlock.features.queue_tables.model.claim_forms import (
+    DEFAULT_LEASE,
+    OWN_LOCK_ADVICE,
+    Lease,
+    RowLock,
+    declared_lease,
+)
 from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.attempts.outcomes import Dead, Retry
-from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, is_retried
+from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, TimedOut, is_retried
 from rowlock.model.helpers.durations import whole_ms
+from rowlock.model.messages.error_text import causes
 from rowlock.model.messages.log import log
 from rowlock.model.settings.settings import JobSettings, Settings, configured_lease
 from rowlock.store.connections.database import Database
@@ -26,11 +34,13 @@ from rowlock.worker.setup.lease_length import LEASE_MARGIN, covering
 class RowHandler(HandlerSpec):
     """The handler of a subscription."""
 
-    def __init__(self, subscription: Subscription[Any], settings: JobSettings) -> None:
+    def __init__(self, db: Database, subscription: Subscription[Any], settings: JobSettings) -> None:
         self.name = subscription.name
         self.handler = lambda row, context: subscription.handler(
             *subscription._definition.signature.arguments(row, context)
         )
+        if subscription._definition.takes_instance:
+            self.handler = _with_instances(db, subscription, self.handler)
         self.is_async = subscription._definition.is_async
         self.wants_context = subscription._definition.signature.wants_context
         self.transactional = subscription.transactional
@@ -39,6 +49,28 @@ class RowHandler(HandlerSpec):
         self.overrun_s = (subscription.overrun or timedelta(milliseconds=settings.overrun_ms)).total_seconds()
         self.may_end_late = not (self.is_async or self.transactional or settings.strict)
         self.decode = _reader(subscription)
+
+
+def _with_instances(
+    db: Database, subscription: Subscription[Any], call: Callable[[Any, Any], Any]
+) -> Callable[[Any, Any], Any]:
+    """Return `call` for ids instead of a Django model's instances.
+
+    The instances are loaded after the claim, so that their `save()` doesn't undo the claim's status and attempt.
+    """
+    model = subscription.table.model
+    field = subscription.table._definition.roles["id"].key
+
+    def load(given: Any) -> Any:
+        assert db.orm is not None  # the start is refused otherwise
+        return db.orm.load(model, field, given) if subscription.batch_size else db.orm.load(model, field, [given])[0]
+
+    async def acall(given: Any, context: Any) -> Any:
+        loading = db.on_framework_thread(lambda: load(given))
+        assert loading is not None
+        return await call(await loading, context)
+
+    return acall if subscription._definition.is_async else lambda given, context: call(load(given), context)
 
 
 def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
@@ -64,7 +96,7 @@ class RowRegistry:
         lease = timedelta(milliseconds=job.lease_max_ms) if largest_lease else row_lease(subscription, settings, db)
         poll = subscription.poll or timedelta(milliseconds=job.poll_ms)
         self.timing = Timing(whole_ms(lease), whole_ms(subscription.timeout), whole_ms(poll))
-        self._spec = RowHandler(subscription, job)
+        self._spec = RowHandler(db, subscription, job)
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
@@ -86,6 +118,8 @@ class RowRegistry:
             gives_up=subscription._definition.gives_up,
             on_decode_error=subscription.on_decode_error,
         )
+        if isinstance(subscription.table.claim, RowLock) and isinstance(end, Raised | TimedOut):
+            _explain_lock_timeout(self.db, subscription.name, end.error if isinstance(end, Raised) else end.stopped)
         if isinstance(end, Blocked):
             goes = self._end if settlement.state is State.DEAD else "it will be retried later"
             log.warning(
@@ -122,6 +156,20 @@ class RowRegistry:
         if dies and issubclass(type(answer), Retry):
             return f"its handler asked for a retry, but the row has no attempts left, so {self._end}"
         return None
+
+
+def _explain_lock_timeout(db: Database, subscription: str, error: BaseException | None) -> None:
+    """Warn once if the server's lock timeout has caused the error of a handler that runs under a `RowLock`."""
+    has_timed_out = False
+    with suppress(Exception):  # reading a user's exception can raise anything
+        has_timed_out = any(db.dialect.errors.is_lock_timeout(each) for each in causes(error))
+    if has_timed_out:
+        db.warn_once(
+            "subscription %r: the handler's wait for a lock has timed out. If it writes its own row on another "
+            "connection, or a row that refers to it, it waits for its own RowLock. %s",
+            subscription,
+            OWN_LOCK_ADVICE,
+        )
 
 
 def row_lease(subscription: Subscription[Any], settings: Settings, db: Database) -> timedelta:

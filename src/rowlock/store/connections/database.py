@@ -80,6 +80,8 @@ class Database(SqlContext):
     wrong_database_advice = "pass a connection to that database"
     has_async_transactions = True
     """Whether an async handler's transaction includes the application's writes."""
+    has_own_connections = True
+    """Whether `run` uses a connection of Rowlock's own, which doesn't see a handler's uncommitted writes."""
     orm: Orm | None = None
     """The ORM of the web framework that has configured this database."""
 

@@ -15,7 +15,8 @@ from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.row_errors import is_refusal, transaction_or_savepoint
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.driver_errors import is_outage, unavailable
+from rowlock.store import foreign_keys
+from rowlock.store.driver_errors import is_outage, server_message, unavailable
 from rowlock.store.sql_context import SqlContext
 
 
@@ -48,6 +49,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
         raise StartRefused(f"subscription {queue.name!r}: {why}")
     if dead is not None and dead.table is not None:
         _refuse_narrow(conn, queue, dead.table)
+        _refuse_referred_to(conn, db, queue)
     for what, act in _trial_statements(conn, db, queue):
         try:
             _try(conn, db, act)
@@ -57,7 +59,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
             shown = shorten(error.statement or "", 300, placeholder="…")
             raise StartRefused(
                 f"Subscription {queue.name!r} can't {what} table {queue.table.fullname!r} of database {db.name!r} "
-                f"({_server_message(error)}). Check the table's columns, and the permissions of "
+                f"({server_message(error)}). Check the table's columns, and the permissions of "
                 f"{db.url.username or 'this program'}. The statement was: {shown}"
             ) from error
 
@@ -96,6 +98,19 @@ def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
         )
 
 
+def _refuse_referred_to(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
+    """Raise `StartRefused` if a foreign key refers to a queue table whose rows move to a dead-letter table.
+
+    The move deletes the row. That would delete or detach the rows that refer to it, or fail because of them.
+    """
+    if keys := foreign_keys.keys_to(conn, db, foreign_keys.name_of(conn, queue.table)):
+        raise StartRefused(
+            f"Subscription {queue.name!r} can't move rows to a dead-letter table, because table "
+            f"{str(keys[0].table)!r} refers to them. Keep dead rows in {queue.table.fullname!r}, with a status column "
+            "or a dead-letter group."
+        )
+
+
 def _trial_statements(
     conn: Connection, db: SqlContext, queue: TableQueue
 ) -> Iterator[tuple[str, Callable[[], object]]]:
@@ -120,12 +135,3 @@ def _try(conn: Connection, db: SqlContext, act: Callable[[], object]) -> None:
     with suppress(_RollBackTrial), transaction_or_savepoint(conn, db):
         act()
         raise _RollBackTrial
-
-
-def _server_message(error: DBAPIError) -> str:
-    """Return the database's error message. It contains no row data, because the statement matched no row."""
-    cause = error.orig or error
-    cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers
-    words = next((each for each in reversed(cause.args) if isinstance(each, str) and each.strip()), "")
-    kind = type(cause).__name__
-    return f"{kind}: {words.strip().splitlines()[0]}" if words else kind
