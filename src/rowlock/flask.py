@@ -36,9 +36,10 @@ if TYPE_CHECKING:
 class Rowlock(App):
     """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
 
-    Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own. In a sync
-    job with `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success. It
-    isn't part of a workflow's `ctx.transaction`, so use `ctx.session` there.
+    Each attempt runs in a new application context, also your middleware. A `lifespan` has one of its own, and so
+    has a listener for `dead` or `blocked`. In a sync job with `transactional=True`, Flask-SQLAlchemy's `db.session`
+    commits together with the job's success. It isn't part of a workflow's `ctx.transaction`, so use `ctx.session`
+    there.
 
     Args:
         app: The Flask application, if you have no factory.
@@ -54,6 +55,7 @@ class Rowlock(App):
         super().__init__(**options)
         self._site = site_of(caller())
         self.middleware(self._app_context)
+        self._hooks.listener_scopes.append(lambda: self._per_app.current().app_context())
         if options.get("lifespan") is not None:
             self._open_state = partial(self._lifespan_in_context, self._open_state)
         if app is not None:

@@ -254,6 +254,7 @@ def test_a_django_task(database: Database, driver: str, tmp_path: Path) -> None:
         import io, json
         from contextlib import suppress
         from django.core.management import CommandError
+        from rowlock.django.result_ids import result_id
 
         def enqueue(name, arguments, *options):
             out, err = io.StringIO(), io.StringIO()
@@ -268,20 +269,20 @@ def test_a_django_task(database: Database, driver: str, tmp_path: Path) -> None:
         assert app.jobs.list().items == []
 
         indexed = enqueue("index", {"doc": 7, "version": 2}, "--priority", "90", "--queue", "mail")
-        assert tasks.index.enqueue(7).id == str(indexed)  # it has the task's key
-        task = tasks.index.get_result(indexed).task
+        assert tasks.index.enqueue(7).id == result_id(indexed)  # it has the task's key
+        task = tasks.index.get_result(result_id(indexed)).task
         assert (task.priority, task.queue_name) == (10, "mail")
         moved = enqueue("third_party", {}, "--queue", "default", "--key", "own", "--run-at", "2090-01-01T00:00Z")
         record = app.jobs.get(moved)
         assert (record.queue, record.key, record.run_at.year) == ("default", "own", 2090)
-        assert tasks.third_party.get_result(moved).task.run_after == record.run_at
+        assert tasks.third_party.get_result(result_id(moved)).task.run_after == record.run_at
         decorated = enqueue("decorated", {"number": 5})
         enqueue("typed", {"day": "2027-01-31"})
         assert len(app.audit.list(action="enqueue").items) == 4
 
         app.run_burst()
-        assert tasks.index.get_result(indexed).return_value == 2
-        assert tasks.decorated.get_result(decorated).return_value == ["client", 5]
+        assert tasks.index.get_result(result_id(indexed)).return_value == 2
+        assert tasks.decorated.get_result(result_id(decorated)).return_value == ["client", 5]
         assert texts() == ["year 2027"]
     """
     with Site(tmp_path, database.url, driver) as site:
@@ -300,6 +301,7 @@ def test_a_debounced_django_task_says_so_and_refuses_to_wait(database: Database,
         import io, json
         from contextlib import suppress
         from django.core.management import CommandError
+        from rowlock.django.result_ids import result_id
 
         def enqueue(version, *options):
             out, arguments = io.StringIO(), json.dumps({"doc": 7, "version": version})

@@ -68,6 +68,24 @@ def test_a_burst_serves_the_current_application(site: Site, database: Database) 
         assert seen == [current_app.name]
 
 
+@pytest.mark.rest
+def test_a_dead_listener_can_use_the_session(site: Site, database: Database) -> None:  # contract: H2
+    @site.jobs.job(name="export", max_attempts=1)
+    def export() -> None:
+        raise ConnectionError
+
+    @site.jobs.on("dead")
+    def mark_as_failed(_event: object) -> None:
+        db.session.add(Note(id=7))
+        db.session.commit()
+
+    app = site.create_app(database.sync_url)
+    export.enqueue()
+    site.jobs.run_burst()
+    with app.app_context():
+        assert db.session.get(Note, 7) is not None
+
+
 def test_each_job_has_a_new_context_of_its_own_application(site: Site, database: Database, tmp_path: Path) -> None:
     seen = []
 

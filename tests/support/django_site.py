@@ -25,6 +25,7 @@ PRELUDE = """
 import django; django.setup()
 from pathlib import Path
 from django.db import connection, transaction
+from rowlock.admin.filters import checked_id
 from rowlock.django import app
 from shop import tasks
 from shop.models import Note, texts

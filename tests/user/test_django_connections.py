@@ -82,7 +82,7 @@ def test_async_operations_join_atomic(database: Database, tmp_path: Path) -> Non
     Site(tmp_path, database.url).run(
         """
         from asgiref.sync import async_to_sync
-        id = int(tasks.echo.enqueue().id)
+        id = checked_id(tasks.echo.enqueue().id)
 
         @async_to_sync
         async def change():
@@ -169,7 +169,7 @@ def test_own_schema_with_a_changing_search_path(database: Database, tmp_path: Pa
                 result.refresh()
             with app.worker_thread():
                 assert finished(result).return_value == {{"a": [1]}}
-            assert result.finished_at == app.jobs.get(int(result.id)).finished_at
+            assert result.finished_at == app.jobs.get(result.id).finished_at
         finally:
             connection.cursor().execute("DROP SCHEMA {schema} CASCADE")
         """,
@@ -182,7 +182,7 @@ def test_run_after_overrides_the_declared_delay(tmp_path: Path) -> None:  # cont
         """
         from datetime import UTC, datetime, timedelta
         later = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
-        assert app.jobs.get(int(tasks.echo.using(run_after=later).enqueue().id)).run_at == later
+        assert app.jobs.get(tasks.echo.using(run_after=later).enqueue().id).run_at == later
         """,
         migrate=True,
     )

@@ -230,9 +230,9 @@ def test_settlements_keep_all_characters(database: Database, charset: str, tmp_p
         before = tasks.execute(look)
         with app.worker_thread():
             result = finished(tasks.text.using(key="ä 🎉", debounce=0.01).enqueue("ä 🎉"))
-            assert [result.return_value, *result.args, app.jobs.get(int(result.id)).key] == ["ä 🎉"] * 3
+            assert [result.return_value, *result.args, app.jobs.get(result.id).key] == ["ä 🎉"] * 3
             assert "no 🎉" in finished(tasks.text.enqueue("raise")).errors[0].traceback
-            assert app.jobs.get(int(finished(tasks.text.enqueue("dead")).id)).error_summary == "no 🎉"
+            assert app.jobs.get(finished(tasks.text.enqueue("dead")).id).error_summary == "no 🎉"
             assert finished(tasks.plain.enqueue(look)).return_value == tasks.execute(look) == before
         """,
         migrate=True,

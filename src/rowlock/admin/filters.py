@@ -16,7 +16,7 @@ from rowlock.model.helpers.validation import (
     check_int,
     check_span,
     check_text,
-    parsed_id,
+    parsed_job_id,
     short_repr,
 )
 from rowlock.store.admin.records import Filter
@@ -106,8 +106,8 @@ def checked_after(after: int | None) -> int | None:
 
 
 def checked_id(id: int | str) -> int:
-    """Check a job's id. The id of a Django task's result is a string of digits."""
-    if isinstance(id, str) and (number := parsed_id(id)) is not None:
+    """Return a job's number. It may be given as digits, or as the id of a Django task's result."""
+    if isinstance(id, str) and (number := parsed_job_id(id)) is not None:
         return number
     if type(id) is not int:
         raise ArgumentError(f"`id` is {short_repr(id)}. Pass the job's id, which is a whole number.")

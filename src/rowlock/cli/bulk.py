@@ -17,7 +17,7 @@ from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
 from rowlock.model.helpers.introspection import evaluate_signature
-from rowlock.model.helpers.validation import MAX_ID, pluralize
+from rowlock.model.helpers.validation import MAX_ID, parsed_job_id, pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
@@ -202,10 +202,10 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
     """Return the ID and the application of `[ID] [APP]`, where either may be missing. Raises CommandError."""
     if first == "":  # an unset variable of the shell
         raise CommandError("The first argument is empty. Pass a job ID, or leave it out.")
-    if first is None or (second is None and not first.isdecimal()):
+    number = None if first is None else parsed_job_id(first)
+    if first is None or (second is None and number is None and not first.isdecimal()):
         return None, first
-    number = int(first[:20]) if first.isdecimal() else 0
-    if not 1 <= number <= MAX_ID:
+    if not number:
         raise CommandError(
             f"{first!r} is neither a job ID nor an application. Pass a number such as 42, or a name such as "
             "newsroom.main:app."

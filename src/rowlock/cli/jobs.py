@@ -28,7 +28,7 @@ from rowlock.cli.options import (
 from rowlock.cli.output import instant
 from rowlock.cli.schemas import app_and_scope, table_in
 from rowlock.model.helpers.durations import humanize
-from rowlock.model.helpers.validation import MAX_ID, did_you_mean, shortened
+from rowlock.model.helpers.validation import did_you_mean, parsed_job_id, shortened
 from rowlock.model.messages.error_text import innermost_frame
 
 if TYPE_CHECKING:
@@ -52,7 +52,15 @@ After = Annotated[
         metavar="CURSOR", help="Show the next page. Each page prints the cursor for the next one.", show_default=False
     ),
 ]
-Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_ID, help="The job's id.", show_default=False)]
+
+
+def _job_id(text: str) -> int:
+    if not (number := parsed_job_id(text)):
+        raise typer.BadParameter("Pass a number such as 42, or the id of a Django task's result.")
+    return number
+
+
+Id = Annotated[int, typer.Argument(metavar="ID", parser=_job_id, help="The job's id.", show_default=False)]
 Payload = Annotated[
     bool, typer.Option("--payload", help="Show the payload and all stored values, too. They may contain secrets.")
 ]

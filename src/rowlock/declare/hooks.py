@@ -26,8 +26,9 @@ class HookDecorators:
     def on(self, event: str) -> Callable[[F], F]:
         """Call a function at each event: enqueued, claimed, settled, lost, dead, blocked, rescued, swept or outage.
 
-        The function gets an `Event`. It must be sync and short, because a worker calls it on its event loop. `enqueued`
-        comes when the job is written, so the caller's transaction may still be rolled back.
+        The function gets an `Event`, and must be sync. For `dead` and `blocked`, it runs on a thread of its own, so it
+        can send mail, use your ORM and enqueue. Other listeners must be short, because the whole worker waits for them.
+        `enqueued` comes when the job is written, so the caller's transaction may still be rolled back.
 
         Args:
             event: The name of the event.
@@ -124,6 +125,8 @@ class HookDecorators:
     def on_failure(self, hook: F) -> F:
         """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker.
 
+        The whole worker waits for it. To send mail or write rows after the last attempt, use `app.on("dead")`.
+
         Args:
             hook: A sync function.
 
@@ -142,6 +145,7 @@ def _sync(hook: F, where: str) -> F:
         raise DeclarationError(f"{where}: {short_repr(hook)} is not a function. Pass a sync function.")
     if inspect.iscoroutinefunction(hook):
         raise DeclarationError(
-            f"{where}: an async function can't be a hook, because nothing would await it. Make it sync."
+            f"{where}: an async function can't be a hook, because nothing would await it. Make it sync, and let it "
+            "enqueue a job for the async work."
         )
     return hook

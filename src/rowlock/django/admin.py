@@ -27,8 +27,8 @@ class JobAdmin(admin.ModelAdmin):
     """Lists, replays and cancels jobs. Each job links to its page in the dashboard."""
 
     def get_urls(self) -> list[Any]:
-        """Return only the list's URL."""
-        return [path("", non_atomic(self.admin_site.admin_view(self.changelist_view)), name="rowlock_job_changelist")]
+        """Replace the list's view. The standard views find no job, but code that visits all admins expects them."""
+        return [path("", non_atomic(self.admin_site.admin_view(self.changelist_view))), *super().get_urls()]
 
     def has_add_permission(self, request: Any) -> bool:
         """Return False, because only code enqueues jobs."""

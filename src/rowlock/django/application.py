@@ -9,6 +9,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
+from django.core.exceptions import SynchronousOnlyOperation
 from django.core.signals import setting_changed
 from django.db import connections
 from django.db.backends.signals import connection_created
@@ -61,8 +62,12 @@ class DjangoApp(App):
         self._schedules.timezone = lambda: str(get_default_timezone())  # Django's own name for Etc/GMT+8 is "-08"
         self._results = _DrainingResults(self)
         self.middleware(self._django_connections)
-        for event in ("settled", "lost", "dead", "blocked"):
+        self._hooks.listener_scopes.append(self._sync_attempt)
+        self._hooks.advice = _advice_for_hook
+        for event in ("settled", "lost"):
             self.on(event)(self._runner.on_event)
+        for event in ("dead", "blocked"):
+            self.on(event)(self._runner.on_failed)
         self._apply_config()
 
     @override
@@ -237,6 +242,15 @@ class DjangoApp(App):
             self.load_tasks()
             Drain(self, db).run()
         return True
+
+
+def _advice_for_hook(error: BaseException) -> str | None:
+    if not isinstance(error, SynchronousOnlyOperation):
+        return None
+    return (
+        "It runs on the worker's event loop, where Django allows no queries. Let it enqueue a task for that work, with "
+        'task.using(detached=True).enqueue(…). Listeners of "dead" and "blocked" can use the ORM.'
+    )
 
 
 class _DrainingResults(Results):

@@ -16,10 +16,11 @@ from rowlock.django.application import get_app
 from rowlock.django.arguments import to_json_value
 from rowlock.django.compat import BaseTaskBackend, TaskResultDoesNotExist, signals
 from rowlock.django.config import require_installed
+from rowlock.django.result_ids import job_id_of
+from rowlock.django.results import update
 from rowlock.django.task import Task
 from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
-from rowlock.model.helpers.validation import parsed_id
 from rowlock.model.jobs.enqueue_options import Enqueued
 from rowlock.model.jobs.job import Call, ConfiguredJob
 from rowlock.model.messages.log import log
@@ -87,10 +88,12 @@ class Backend(BaseTaskBackend):
         return self._job_of(task).job.using(**options)
 
     def get_result(self, result_id: str) -> Any:
-        """Return the `TaskResult` with this id. Raises `TaskResultDoesNotExist`."""
-        if (id := parsed_id(str(result_id))) is not None:
+        """Return the `TaskResult` with this id. Raises `TaskResultDoesNotExist`, also for a job's bare number."""
+        if (job_id := job_id_of(str(result_id))) is not None:
             with suppress(NotFound):
-                return get_app().task_result(id)
+                result = get_app().task_result(job_id)
+                update(result, id=str(result_id))  # it may have been signed with an earlier key
+                return result
         raise TaskResultDoesNotExist(result_id)
 
     def check(self, **kwargs: Any) -> list[Any]:

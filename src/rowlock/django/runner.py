@@ -109,11 +109,26 @@ class TaskRunner:
         return result
 
     def on_event(self, event: Event) -> None:
-        """Queue `task_finished` if the event ends a task. This runs on the worker's event loop."""
+        """Queue `task_finished` if a task has succeeded or was cancelled. This runs on the worker's event loop."""
         result = self._running.pop(event.id, None)
-        has_ended = event.name in ("dead", "blocked") or event.state in (State.SUCCEEDED, State.CANCELLED)
+        has_ended = event.state in (State.SUCCEEDED, State.CANCELLED)
         if has_ended and (result is not None or self._app.find_task(event.job or "")):
             self._finished[asyncio.get_running_loop()].put_nowait((event, result))
+
+    def on_failed(self, event: Event) -> None:
+        """Send `task_finished` for a dead or blocked task. This runs on a listener's thread."""
+        if event.is_row or not self._app.find_task(event.job or ""):
+            return
+        if event.error is None:
+            self._send_finished(event, None)
+            return
+        traceback = event.error.__traceback__
+        try:
+            raise event.error  # noqa: TRY301 - Django's receivers expect the exception in `sys.exc_info()`
+        except BaseException as error:  # noqa: BLE001
+            # This frame refers to the error. In its traceback, it would keep the task's local variables in a cycle.
+            error.with_traceback(traceback)
+            self._send_finished(event, None)
 
     @asynccontextmanager
     async def lifespan(self) -> AsyncGenerator[None]:
@@ -152,13 +167,7 @@ class TaskRunner:
             results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=now)
         else:
             result = self._app.task_result(event.id)
-        if event.error is None:
-            _send(signals.task_finished, result)
-            return
-        try:
-            raise event.error  # noqa: TRY301 - Django's receivers expect the exception in `sys.exc_info()`
-        except BaseException:  # noqa: BLE001
-            _send(signals.task_finished, result)
+        _send(signals.task_finished, result)
 
 
 def silence_duplicate_logs() -> None:

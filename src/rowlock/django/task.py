@@ -55,7 +55,8 @@ class Task(_BaseTask):
         Args:
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`, and those of Rowlock's
                 `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`. None means
-                "not given", so the value of `@task(…)` or of an earlier `using` stays.
+                "not given", so the value of `@task(…)` or of an earlier `using` stays. False switches off a `key`, a
+                `debounce` or a `delay`.
 
         Raises:
             TypeError: An option is unknown.

@@ -36,6 +36,7 @@ from rowlock.worker.runtime.timeouts import end_all
 from rowlock.worker.schema_group import SchemaGroup
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.lifespan import Lifespan
+from rowlock.worker.state.failure_listeners import FailureListeners
 from rowlock.worker.state.resources import WorkerResources
 
 # How long cancelled handlers may take to clean up, at the end of a shutdown.
@@ -76,6 +77,7 @@ class Worker:
         self._jitter = jitter
         self._handler_pool = handler_pool
         self._threads = threads
+        self._failure_listeners = FailureListeners(app._hooks, lambda: threads(asyncio.get_running_loop(), 1))
         self.host = host
         self.command = command = None if host is None else host.command
         self.jobs = {
@@ -237,7 +239,7 @@ class Worker:
     async def _is_idle(self) -> bool:
         workers = self.database_workers
         claims = self._app._meter.totals()[0]
-        if any(each.is_busy for each in workers) or await self._has_due_work():
+        if self._is_busy() or await self._has_due_work():
             return False
         # The last job may have ended a batch or woken a parent, and a schedule may have missed runs.
         for service in [*(service for each in workers for service in each.maintenance), *self._feature_services]:
@@ -247,7 +249,10 @@ class Worker:
         # A claim that took the last due job before that poll may still be on its way back.
         for producer in (producer for each in workers for producer in each.producers):
             await producer.until_caught_up()
-        return claims == self._app._meter.totals()[0] and not any(each.is_busy for each in workers)
+        return claims == self._app._meter.totals()[0] and not self._is_busy()
+
+    def _is_busy(self) -> bool:
+        return any(each.is_busy for each in self.database_workers) or self._failure_listeners.is_busy
 
     async def _has_due_work(self) -> bool:
         for db_worker in self.database_workers:
@@ -349,7 +354,7 @@ class Worker:
         return WorkerResources(
             loop,
             threads,
-            Events(self._app._hooks),
+            Events(self._app._hooks, self._failure_listeners.submit),
             self.health,
             jitter=self._jitter,
             tally=self._app._meter.begin(),
@@ -428,6 +433,7 @@ class Worker:
                     pluralize(left, "handler"),
                     pluralize(sum(p.backlog for p in self.database_workers), "outcome"),
                 )
+            await self._failure_listeners.wait(max(until - monotonic(), CUT_OFF_S))
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
             self._release_locks()
@@ -445,6 +451,7 @@ class Worker:
             await db_worker.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
+        await self._failure_listeners.close()
         resources.is_closed = True
         resources.threads.close(join_s)
         self._app._meter.end(resources.tally)
@@ -485,6 +492,7 @@ class Worker:
         claimed = 0
         for db_worker in self.database_workers:
             await db_worker.catch_up(is_first_round=is_first)
+            await self._failure_listeners.wait(DRAIN_FLUSH_S)
             for producer in db_worker.producers:
                 slots = producer.slots
                 if claimed >= limit:
@@ -495,6 +503,7 @@ class Worker:
                     claimed += await _claim_one(producer.claimer)
                 await slots.until(lambda slots=slots: slots.open <= 0)
                 await asyncio.wait_for(db_worker.flush(), DRAIN_FLUSH_S)
+                await self._failure_listeners.wait(DRAIN_FLUSH_S)
                 if isinstance(producer.claimer, WriterClaimer):
                     producer.claimer.writer.skip_gap()
         return claimed

@@ -25,7 +25,10 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
     shared_connection([call], jobs, None, False, who=where)
     for option, value in call._call_options.given.items():
         if option in UNSUPPORTED_OPTIONS:
-            raise ArgumentError(f"{where}: a scheduled call can't have `{option}`. Remove it from using(…).")
+            raise ArgumentError(
+                f"{where}: a scheduled call can't have `{option}`. Remove it from using(…). If a Django task declares "
+                "a debounce or a delay, pass False for it there."
+            )
         if isinstance(value, datetime):
             raise ArgumentError(
                 f"{where}: `{option}` can't be a fixed time, because the job runs repeatedly. Use a duration."

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import TypeVar, cast
@@ -58,6 +59,16 @@ def parsed_id(text: str) -> int | None:
     """Return the number that ASCII digits stand for. None for any other text, and above `MAX_ID`."""
     is_number = text.isascii() and text.isdigit() and len(text) < 20
     return int(text) if is_number and int(text) <= MAX_ID else None
+
+
+RESULT_ID_MARK = "-task-"
+"""What stands between a job's number and its signature, in the id of a Django task's result."""
+
+
+def parsed_job_id(text: str) -> int | None:
+    """Like `parsed_id`, but also take the id of a Django task's result. This doesn't check its signature."""
+    number, mark, signature = text.partition(RESULT_ID_MARK)
+    return parsed_id(number) if not mark or re.fullmatch("[0-9a-f]{32}", signature) else None
 
 
 def shortened(text: str, max_length: int = 60) -> str:

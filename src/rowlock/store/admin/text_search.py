@@ -12,7 +12,7 @@ from functools import cache
 
 from sqlalchemy import BigInteger, ColumnElement, and_, column, or_
 
-from rowlock.model.helpers.validation import parsed_id
+from rowlock.model.helpers.validation import parsed_job_id
 from rowlock.store.sql_context import SqlContext
 
 _COLUMNS = ("job", "key", "error_class", "error_category")
@@ -43,8 +43,8 @@ class TextSearch:
 
 
 def id_of(word: str) -> int | None:
-    """Return the job id that "42" or "#42" stands for, or None for any other word."""
-    return parsed_id(word.removeprefix("#"))
+    """Return the job id that "42", "#42" or the id of a Django task's result stands for, or None for any other word."""
+    return parsed_job_id(word.removeprefix("#"))
 
 
 def _matches(db: SqlContext, columns: tuple[str, ...], word: str) -> ColumnElement[bool]:

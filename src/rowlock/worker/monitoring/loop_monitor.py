@@ -67,7 +67,7 @@ class LoopMonitor:
                 blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code()}"
                 log.warning(
                     "%s. Leases are still renewed, but other async jobs wait. Declare a job that blocks with a plain "
-                    "`def`, which runs on a thread of its own.",
+                    "`def`, which runs on a thread of its own. If a hook or a listener blocks, let it enqueue a job.",
                     blocked,
                 )
                 self._beat.failed(blocked)

@@ -3,6 +3,7 @@
 import io
 import json
 import logging
+import re
 import sys
 from contextlib import suppress
 from datetime import date, timedelta
@@ -20,9 +21,11 @@ from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy
 
 from rowlock import App, Cron, Every
+from rowlock.admin.filters import checked_id
 from rowlock.declare.strict import strict_findings
 from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
+from rowlock.django.result_ids import result_id
 from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
 from rowlock.errors import EncodeError, StartRefused, TransactionMisuse
 from shop import tasks
@@ -45,7 +48,7 @@ def unlisted():
 
 class Tasks(TestCase):  # contract: G1
     def test_a_key_matches_the_aliases_of_a_task_that_is_not_used_yet(self):  # contract: J4
-        id = int(tasks.echo.using(key="k").enqueue().id)
+        id = checked_id(tasks.echo.using(key="k").enqueue().id)
         with connection.cursor() as cursor:
             cursor.execute("UPDATE rowlock_job SET job = 'old'")
         with with_options(TASKS={"shop.tasks.echo": {"aliases": ["old"]}}):
@@ -63,10 +66,46 @@ class Tasks(TestCase):  # contract: G1
             with pytest.raises(TaskResultDoesNotExist):
                 tasks.echo.get_result(id)
 
+    def test_the_id_of_a_result_cannot_be_guessed(self):
+        ann, bob = tasks.echo.enqueue("Ann"), tasks.echo.enqueue("Bob")
+        number = str(checked_id(ann.id))
+        for guess in (number, int(number), number + bob.id.lstrip("0123456789"), f"0{ann.id}", f"{ann.id}é"):
+            with pytest.raises(TaskResultDoesNotExist):
+                tasks.echo.get_result(guess)
+        assert re.fullmatch(r"[-\w]{,63}", result_id(2**63 - 1))
+
+    def test_the_id_of_a_result_survives_a_rotation_of_the_key(self):
+        id = tasks.echo.enqueue().id
+        with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=[settings.SECRET_KEY]):
+            assert tasks.echo.get_result(id).id == id
+        with override_settings(SECRET_KEY="new"), pytest.raises(TaskResultDoesNotExist):
+            tasks.echo.get_result(id)
+
+    def test_commands_and_the_search_take_the_id_of_a_result(self):
+        first, second = tasks.echo.enqueue("a"), tasks.echo.enqueue("b")
+        assert [each.id for each in app.jobs.list(search=second.id).items] == [checked_id(second.id)]
+        for command in ("show", "explain", "cancel"):
+            call_command("rowlock", "jobs", command, first.id, stdout=io.StringIO(), stderr=io.StringIO())
+        assert [app.jobs.get(each.id).state for each in (first, second)] == ["cancelled", "pending"]
+
+    def test_false_switches_off_a_declared_option(self):
+        declared = {"shop.tasks.index": {"debounce": "5s", "debounce_max": "1m"}, "shop.tasks.echo": {"delay": "1h"}}
+        with with_options(TASKS=declared):
+            plain = tasks.index.using(debounce=False)
+            tomorrow = timezone.now() + timedelta(days=1)
+            plain.using(run_after=tomorrow).enqueue(1)
+            app.schedules.put("nightly", plain.prepare(2), "@daily")
+            with app.batch(then=plain.using(key=False).prepare(3)) as batch:
+                plain.using(batch=batch).enqueue(4)
+            tasks.echo.using(delay=False).enqueue()
+            assert drain() == 3
+        with with_options(TASKS={"shop.tasks.index": {"key": False}}):
+            assert tasks.index.enqueue(5).id != tasks.index.enqueue(5).id
+
     def test_operations_take_the_id_of_a_result(self):
         first, second = tasks.echo.enqueue("a"), tasks.echo.enqueue("b")
-        assert app.jobs.get(first.id).id == app.jobs.explain(first.id).id == int(first.id)
-        assert app.steps.get(first.id) == app.steps.get(int(first.id))
+        assert app.jobs.get(first.id).id == app.jobs.explain(first.id).id == checked_id(first.id)
+        assert app.steps.get(first.id) == app.steps.get(checked_id(first.id))
         assert (app.jobs.cancel(first.id), app.jobs.cancel(ids=[second.id]).count) == ("cancelled", 1)
         assert app.jobs.replay(first.id).count == 1
 
@@ -93,7 +132,7 @@ class Tasks(TestCase):  # contract: G1
         assert (finished(result).return_value, finished(other).return_value) == ([1, None, True], ["child", False])
         assert sorted(texts()) == ["booked", "child"]
         wrong = finished(tasks.fulfil.enqueue(True), allow_failures=True)
-        assert "inside a transaction" in app.jobs.get(int(wrong.id)).error_summary
+        assert "inside a transaction" in app.jobs.get(wrong.id).error_summary
 
     def test_a_deadline_and_an_idempotency_key(self):  # contract: R7, U26
         result = tasks.preorder.enqueue()
@@ -128,7 +167,7 @@ class Tasks(TestCase):  # contract: G1
         assert finished(result).return_value == by_key.published(tasks.votes) == [True, False, True]
 
     def test_compensations(self):  # contract: U20
-        ids = [int(each.enqueue().id) for each in (tasks.reserve, tasks.areserve)]
+        ids = [checked_id(each.enqueue().id) for each in (tasks.reserve, tasks.areserve)]
         with suppress(Exception):
             drain()
         with transaction.atomic():
@@ -138,7 +177,7 @@ class Tasks(TestCase):  # contract: G1
         assert sorted(texts()) == ["released", "released async", "reserved 1"]
 
     def test_the_point_of_no_return_and_an_early_return(self):  # contract: U12, U25
-        id = int(tasks.deliver.enqueue().id)
+        id = checked_id(tasks.deliver.enqueue().id)
         drain()
         assert app.jobs.cancel(state="pending").refused == 1
         advance(days=2)
@@ -150,9 +189,9 @@ class Tasks(TestCase):  # contract: G1
         assert texts() == ["shipped"]
 
     def test_changed_code(self):  # contract: U12, U24
-        ids = [int(tasks.renamed.enqueue().id)]
+        ids = [checked_id(tasks.renamed.enqueue().id)]
         drain()
-        ids.append(int(tasks.forgetful.enqueue().id))
+        ids.append(checked_id(tasks.forgetful.enqueue().id))
         advance(days=2)
         with mock.patch.object(tasks, "changed", [True]), suppress(Exception):
             drain()
@@ -254,7 +293,7 @@ class Tasks(TestCase):  # contract: G1
         first = tasks.index.enqueue(7)
         assert tasks.index.enqueue(doc=7).id == first.id != tasks.index.using(key="other").enqueue(7).id
         assert drain() == 2
-        record = app.jobs.get(int(first.id))
+        record = app.jobs.get(first.id)
         assert (record.key, record.lock_name, record.progress.done) == ("doc:7", "doc:7", 1)
         assert (record.max_attempts, record.timeout.total_seconds()) == (3, 3_600)
 
@@ -264,11 +303,11 @@ class Tasks(TestCase):  # contract: G1
         assert drain() == 0
         advance(hours=2)
         assert drain(limit=1) == 1
-        assert [app.jobs.get(int(each.id)).state for each in (first, second)] == ["succeeded", "pending"]
+        assert [app.jobs.get(each.id).state for each in (first, second)] == ["succeeded", "pending"]
 
     def test_options_by_name(self):
         tasks.third_party.enqueue()
-        record = app.jobs.get(int(tasks.third_party.enqueue().id))
+        record = app.jobs.get(tasks.third_party.enqueue().id)
         assert (record.max_attempts, record.queue, drain()) == (7, "mail", 1)
         advance(hours=2)
         assert drain(task=tasks.third_party) == 1
@@ -281,7 +320,7 @@ class Tasks(TestCase):  # contract: G1
         def enqueue_for(task, *args):
             id = tasks.remind_as_it_was.enqueue(*args).id
             with connection.cursor() as cursor:
-                cursor.execute("UPDATE rowlock_job SET job = %s WHERE id = %s", [task.module_path, int(id)])
+                cursor.execute("UPDATE rowlock_job SET job = %s WHERE id = %s", [task.module_path, checked_id(id)])
             return id
 
         ids = [enqueue_for(tasks.remind, 7), enqueue_for(tasks.remind, 8, True)]
@@ -290,7 +329,7 @@ class Tasks(TestCase):  # contract: G1
         advance(hours=0.5)
         drain()
         assert [tasks.remind.get_result(id).return_value for id in ids] == [7, -8]
-        assert app.jobs.get(int(unfit)).attempt == 0
+        assert app.jobs.get(unfit).attempt == 0
 
     def test_schedule(self):
         advance(days=4 * 365 + 1)
@@ -319,7 +358,7 @@ class Tasks(TestCase):  # contract: G1
             advance(hours=1)
             assert drain(task=tasks.greet) == 1
             [result] = enqueued(tasks.greet)
-            assert (app.jobs.get(int(result.id)).key, result.return_value) == ("echo:all", "b")
+            assert (app.jobs.get(result.id).key, result.return_value) == ("echo:all", "b")
             waiting = tasks.greet.enqueue()
             advance(hours=1)
             assert drain(task=tasks.greet) == 0
@@ -358,7 +397,7 @@ class Tasks(TestCase):  # contract: G1
         failed, forged = finished(tasks.fail.enqueue(), allow_failures=True), tasks.echo.enqueue()
         with connection.cursor() as cursor:
             cursor.execute("UPDATE rowlock_attempt SET error_class = 'this.Error'")
-            cursor.execute("UPDATE rowlock_job SET job = 'this.s' WHERE id = %s", [int(forged.id)])
+            cursor.execute("UPDATE rowlock_job SET job = 'this.s' WHERE id = %s", [checked_id(forged.id)])
         with pytest.raises(ValueError, match="valid exception"):
             _ = finished(failed).errors[0].exception_class
         with pytest.raises(TaskResultDoesNotExist):

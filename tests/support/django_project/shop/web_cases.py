@@ -6,7 +6,9 @@ from asgiref.sync import async_to_sync
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase
+from django.urls import reverse
 
+from rowlock.admin.filters import checked_id
 from rowlock.django import app
 from rowlock.django.testing import drain
 from shop import tasks
@@ -16,13 +18,22 @@ LIST = "/admin/rowlock/job/"
 
 class Permissions(TestCase):  # contract: G3, G6
     def setUp(self):
-        self.id = int(tasks.echo.enqueue("private-argument").id)
+        self.result_id = tasks.echo.enqueue("private-argument").id
+        self.id = checked_id(self.result_id)
         self.page = f"/ops/jobs/jobs/{self.id}"
         self.user = User.objects.create(username="ann", is_staff=True)
         self.client.force_login(self.user)
 
     def grant(self, codename):
         self.user.user_permissions.add(Permission.objects.get(codename=codename))
+
+    def test_the_standard_pages_of_an_admin_exist_and_change_nothing(self):
+        User.objects.update(is_superuser=True)
+        assert reverse("admin:rowlock_job_changelist") == LIST
+        assert self.client.get(reverse("admin:rowlock_job_add")).status_code == 403
+        for name in ("change", "delete", "history"):
+            assert self.client.post(reverse(f"admin:rowlock_job_{name}", args=[self.id])).status_code in (302, 403)
+        assert app.jobs.get(self.id).state == "pending"
 
     def test_reading(self):
         assert [self.client.get(path).status_code for path in (LIST, self.page)] == [403, 403]
@@ -90,4 +101,4 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertContains(self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True), "Replayed 0 of 1")
         assert app.jobs.get(self.id).state == "pending"
         self.client.post(LIST, {"action": "cancel", "id": self.id})
-        assert tasks.echo.get_result(self.id).status == "FAILED"
+        assert tasks.echo.get_result(self.result_id).status == "FAILED"

@@ -1,0 +1,155 @@
+"""Call the listeners of `dead` and `blocked` off the event loop, because they send mail and write rows.
+
+Each listener has a thread and a queue of its own, so one that hangs delays neither a job nor another listener. The
+queues are bounded. Everything here runs on the worker's loop, except `_Lane._call`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.log import log
+from rowlock.model.messages.log_labels import job_label
+from rowlock.store.connections.registry import current_schema
+from rowlock.worker.monitoring.error_log import log_failure
+from rowlock.worker.monitoring.events import Event, Hooks, name_of_hook
+from rowlock.worker.runtime.threads import ThreadCall, Threads
+from rowlock.worker.runtime.timeouts import end_all
+
+Listener = Callable[[Event], object]
+
+MAX_WAITING = 10_000
+"""Further events of a listener are dropped."""
+MAX_TRACEBACKS = 50
+"""Further waiting events lose their tracebacks, which keep all local variables of the failed handler."""
+HUNG_S = 30.0
+"""A call that takes longer gets a warning, and a burst no longer waits for it."""
+
+
+class FailureListeners:
+    """A worker's listeners for dead and blocked jobs. `new_thread` creates a pool of one thread."""
+
+    def __init__(self, hooks: Hooks, new_thread: Callable[[], Threads]) -> None:
+        self._hooks = hooks
+        self._new_thread = new_thread
+        self._context = contextvars.copy_context()
+        """That of the worker's start. The context in which a job ends may still have its transaction."""
+        self._lanes: dict[int, _Lane] = {}
+
+    def submit(self, event: Event) -> None:
+        """Queue the event for each of its listeners."""
+        for listener in self._hooks.events.get(event.name, ()):
+            if id(listener) not in self._lanes:
+                self._lanes[id(listener)] = _Lane(listener, self._hooks, self._new_thread(), self._context)
+            self._lanes[id(listener)].submit(event)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a listener has events left, and doesn't hang. It may still enqueue jobs."""
+        return any(lane.task is not None and not lane.hangs for lane in self._lanes.values())
+
+    async def wait(self, seconds: float) -> None:
+        """Wait until all events are delivered, or the time is up."""
+        if tasks := [lane.task for lane in self._lanes.values() if lane.task is not None]:
+            await asyncio.wait(tasks, timeout=seconds)
+
+    async def close(self) -> None:
+        """Drop the events that are left, and log how many."""
+        while self._lanes:
+            await self._lanes.popitem()[1].close()
+
+
+class _Lane:
+    """One listener, with the events that it hasn't finished. The first of them may be in its thread."""
+
+    def __init__(self, listener: Listener, hooks: Hooks, thread: Threads, context: contextvars.Context) -> None:
+        self._listener = listener
+        self._name = name_of_hook(listener)
+        self._hooks = hooks
+        self._thread = thread
+        self._context = context
+        self._events: deque[Event] = deque()
+        self._dropped = 0
+        self.task: asyncio.Task[None] | None = None
+        self.hangs = False
+
+    def submit(self, event: Event) -> None:
+        if len(self._events) >= MAX_WAITING:
+            if not self._dropped:
+                log.error("the listener %s is %s behind, so it misses further ones", self._name, self._backlog())
+            self._dropped += 1
+            return
+        self._events.append(event if len(self._events) < MAX_TRACEBACKS else _without_traceback(event))
+        if self.task is None:
+            self.task = asyncio.create_task(self._deliver(), name="rowlock listener", context=self._context.copy())
+
+    async def _deliver(self) -> None:
+        while self._events:
+            warning = asyncio.get_running_loop().call_later(HUNG_S, self._warn_of_hang)
+            try:
+                await ThreadCall(self._thread, partial(self._context.copy().run, self._call, self._events[0]))
+            finally:
+                warning.cancel()
+            self.hangs = False
+            self._events.popleft()
+        self.task = None
+        self._log_dropped()
+
+    def _call(self, event: Event) -> None:
+        try:
+            with ExitStack() as scopes:
+                scopes.enter_context(current_schema(self._hooks.schemas.get(event.database)))
+                for scope in self._hooks.listener_scopes:
+                    scopes.enter_context(scope())
+                self._listener(event)
+        except BaseException as error:  # noqa: BLE001 - not even its SystemExit may stop the worker
+            # Unlike with other hooks, each failure is logged. It may be the only trace of a mail that wasn't sent.
+            label = job_label(event.id, event.job, event.database, event.is_row)
+            log_failure(error, "%s: the listener %s of %r failed", label, self._name, event.name, from_handler=True)
+
+    def _warn_of_hang(self) -> None:
+        self.hangs = True
+        log.warning(
+            "the listener %s hasn't returned for %g s, and is %s behind. Set a timeout for its network calls, or let "
+            "it enqueue a job.",
+            self._name,
+            HUNG_S,
+            self._backlog(),
+        )
+
+    def _backlog(self) -> str:
+        return pluralize(len(self._events), "event")
+
+    async def close(self) -> None:
+        is_idle = self.task is None
+        if self.task is not None:
+            await end_all([self.task])
+        self._dropped += len(self._events)
+        self._events.clear()
+        self._log_dropped()
+        self._thread.close(1.0 if is_idle else 0.0)
+
+    def _log_dropped(self) -> None:
+        if self._dropped:
+            log.error(
+                "the listener %s was too slow, and has missed %s. `rowlock status` shows the dead and blocked jobs.",
+                self._name,
+                pluralize(self._dropped, "event"),
+            )
+            self._dropped = 0
+
+
+def _without_traceback(event: Event) -> Event:
+    """Return the event with a copy of its error, which has neither a traceback nor a cause."""
+    try:
+        return replace(event, error=copy.copy(event.error))
+    except Exception:  # noqa: BLE001 - a copy calls the constructor of the user's exception
+        return replace(event, error=None)
