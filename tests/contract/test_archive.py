@@ -347,6 +347,7 @@ def test_rows_stay_until_the_archive_has_a_column_that_a_migration_added(case: C
     [error] = t.sweep().errors
     assert "'vat_id'" in error
     assert vat_ids(engine, live) == ["DE1"]
+    assert "'vat_id'" in str(t.app.retention.plan(dry_run=True)[-1].error)
     add_column(engine, old)
     assert t.sweep().errors == ()
     assert (vat_ids(engine, live), vat_ids(engine, old)) == ([], ["DE1"])
@@ -434,3 +435,30 @@ def test_a_row_stays_if_the_archive_would_round_it(case: Case) -> None:
 def test_the_elements_of_an_array_are_compared() -> None:  # contract: N7
     assert is_unchanged([Decimal("1.2500"), None], [1.25, None])
     assert not is_unchanged([Decimal("1.2549")], [Decimal("1.25")])
+
+
+@pytest.mark.parametrize("case", ["one database"], indirect=True)
+def test_two_tables_with_one_archive_overwrite_nothing(case: Case) -> None:
+    # contract: N7
+    t, engine, _ = case
+    live, old = filled(case, [31 * DAY])
+    other = table("other_deed")
+    other.create(engine)
+    insert(engine, other, [{"id": 1, "created_at": stamp(engine, 31 * DAY, other.c.created_at)}])
+    t.app.lifecycle(other, Lifecycle("audit", archive=Archive(old, "30d")))
+    assert len(t.sweep().errors) == 1
+    assert [count(engine, each) for each in (live, other, old)] == [0, 1, 1]
+
+
+@pytest.mark.databases("sqlite", reason="N7: its triggers drop a row with one statement")
+@pytest.mark.parametrize("case", ["one database"], indirect=True)
+def test_a_row_stays_if_a_trigger_drops_its_copy(case: Case) -> None:
+    # contract: N7
+    t, engine, _ = case
+    live, _ = filled(case, [31 * DAY] * 2)
+    with engine.begin() as conn:
+        conn.exec_driver_sql(
+            "CREATE TRIGGER d BEFORE INSERT ON old_deed WHEN new.id = 2 BEGIN SELECT RAISE(IGNORE); END"
+        )
+    assert len(t.sweep().errors) == 1
+    assert values(engine, live.c.id) == [2]

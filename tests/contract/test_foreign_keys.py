@@ -51,3 +51,5 @@ def test_the_keys_of_partitions_count_once(app_factory: Callable[..., App], engi
     db = app_factory().databases["default"]
     for name in ("invoice", "invoice_1"):
         assert [key.table.name for key in db.run(keys_to, TableName(None, name))] == ["line", "note"]
+    line, note = db.run(keys_to, TableName(None, "invoice"))
+    assert [key.is_from([TableName(None, "line_1")]) for key in (line, note)] == [True, False]

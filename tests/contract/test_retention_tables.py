@@ -454,6 +454,12 @@ def test_an_unsweepable_table_is_refused_at_declaration(app_factory: Callable[..
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"x": 1})), "no column 'x'"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"mood": "UGLY"})), "GOOD, BAD"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"flag": "yes"})), "True or False"),
+        (fine, Lifecycle("event", retention=Retention("7d", only_when={"id": "sent"})), "Use a number"),
+        (
+            plain("named", sa.Column("s", sa.Text)),
+            Lifecycle("event", ttl=Ttl("created_at", "7d", only_when={"s": 0})),
+            "string",
+        ),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={own.c.id: 1})), "isn't a column"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"id": {"a": 1}})), "single value"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"id": [1, [2]]})), "single value"),

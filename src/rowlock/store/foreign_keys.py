@@ -5,7 +5,7 @@ They come from the server. A `Table` often omits them, and never knows the table
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from itertools import groupby
@@ -74,6 +74,12 @@ class ForeignKey:
     referred_columns: tuple[str, ...]
     on_delete: OnDelete
     is_to_itself: bool
+    relatives: tuple[TableName, ...] = ()
+    """Other tables that show the referring rows: on PostgreSQL, the table's partitions and the tables above it."""
+
+    def is_from(self, tables: Collection[TableName]) -> bool:
+        """Return whether the referring rows can belong to one of the tables."""
+        return any(each.is_in(tables) for each in (self.table, *self.relatives))
 
 
 def name_of(conn: Connection, table: Table) -> TableName:
@@ -98,6 +104,7 @@ def keys_to(conn: Connection, db: SqlContext, table: TableName) -> list[ForeignK
                 referred_columns=tuple(as_str(part.referred_name) for part in parts),
                 on_delete=_ACTIONS.get(as_str(first.on_delete), OnDelete.UNKNOWN),
                 is_to_itself=bool(first.is_to_itself),
+                relatives=tuple(TableName(None, name) for name in first.relatives or ()),
             )
         )
     return keys

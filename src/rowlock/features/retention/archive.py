@@ -131,11 +131,13 @@ def copy(
     with db.transaction(conn), db.dialect.connector.strict_writes(conn):
         taken = _replaced(conn, db, subject, rows)
         new = {key: row for key, row in rows.items() if key not in taken}
+        if not new:
+            return taken
         if any(row.values for row in new.values()):
             _insert_values(conn, db, subject, new, copies)
-            _refuse_changed_values(conn, db, subject, new, copies)
-        elif new:
+        else:
             _insert_in_sql(conn, db, subject, list(new), copies)
+        _verify(conn, db, subject, new, copies)
     return taken
 
 
@@ -174,14 +176,17 @@ def _insert_values(
     conn.execute(sa.insert(_archive_of(subject).table).values(parameters), inserted)
 
 
-def _refuse_changed_values(
+def _verify(
     conn: Connection, db: Database, subject: SweptTable, rows: Mapping[Key, SourceRow], copies: Sequence[ColumnCopy]
 ) -> None:
-    """Read the converted values back. Raise `RowsFailed` if the archive has rounded one, which servers do silently."""
+    """Read the copies back, and raise `RowsFailed` if one differs. Servers round silently, and triggers drop rows."""
     converted = {
         each.target: place for place, each in enumerate(copies) if each.is_converted and each.target is not None
     }
-    for key, stored in _archived(conn, db, subject, list(rows), list(converted)) if converted else ():
+    archived = _archived(conn, db, subject, list(rows), list(converted))
+    if len(archived) < len(rows):
+        raise RowsFailed from ValueChanged("its archive hasn't stored the copy under its key. Check its triggers")
+    for key, stored in archived:
         for (target, place), value in zip(converted.items(), stored, strict=True):
             if key in rows and not is_unchanged(rows[key].values[place], value):
                 raise RowsFailed from ValueChanged(
@@ -197,7 +202,7 @@ def _replaced(conn: Connection, db: Database, subject: SweptTable, rows: Mapping
     left = list[Key]()
     taken = set[Key]()
     for key, (at,) in _archived(conn, db, subject, list(rows), [time]):
-        is_same_row = key in rows and _same_instant(rows[key].time, at)
+        is_same_row = key in rows and _same_instant(rows[key].time, at) and not _archive_of(subject).is_shared
         left.append(key) if is_same_row else taken.add(key)
     if left:
         archive = _by_source_keys(subject)

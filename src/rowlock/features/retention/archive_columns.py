@@ -33,6 +33,8 @@ class LiveColumn(NamedTuple):
     dialect: str
     """The kind of database, in which `type` has its meaning."""
     is_generated: bool
+    """Whether the server computes it from the other columns."""
+    is_writable: bool
 
 
 class ColumnCopy(NamedTuple):
@@ -68,10 +70,15 @@ class ColumnCopy(NamedTuple):
 
 def live_columns(conn: Connection, db: SqlContext, table: sa.Table) -> list[LiveColumn]:
     """Return a user's table's columns. A missing table has none."""
-    rows = db.dialect.catalog.columns_of(conn, *name_of(conn, table))
     return [
-        LiveColumn(as_str(row.column_name), as_str(row.column_type), db.dialect.name, bool(row.is_generated))
-        for row in rows
+        LiveColumn(
+            as_str(row.column_name),
+            as_str(row.column_type),
+            db.dialect.name,
+            is_generated=bool(row.is_generated),
+            is_writable=not (row.is_generated or row.is_always_identity),
+        )
+        for row in db.dialect.catalog.columns_of(conn, *name_of(conn, table))
     ]
 
 
@@ -84,13 +91,13 @@ def plan_copies(subject: SweptTable, sources: Sequence[LiveColumn], targets: Seq
     copies: list[ColumnCopy] = []
     for source in sources:
         target = _named(source.name, targets)
-        if target is not None and not target.is_generated:
+        if target is not None and target.is_writable:
             described = _named(source.name, subject.table.c), _named(target.name, archive.c)
             copies.append(ColumnCopy(source, target, *described))
         elif not source.is_generated:
             raise Unsweepable(
                 f"its archive {archive.fullname!r} has no writable column {source.name!r}, so those values would be "
-                "lost. Add that column"
+                "lost. Add that column, without GENERATED ALWAYS"
             )
     return copies
 

@@ -96,6 +96,8 @@ def describe(db: SqlContext, error: BaseException) -> str:
         return str(root)
     if is_statement_timeout(db, root):
         return "a statement timed out. Add indexes on its time column, and on the foreign keys that refer to it"
+    if is_contention(db, root):
+        return "another transaction held a lock that it needs"
     errors = db.dialect.errors
     if isinstance(root, NoSuchTableError) or (isinstance(root, DBAPIError) and errors.is_missing_object(root)):
         return f"a table or a column doesn't exist ({_classes(root)})"
@@ -104,7 +106,8 @@ def describe(db: SqlContext, error: BaseException) -> str:
             f"the database user lacks a right ({_classes(root)}). It needs SELECT, UPDATE and DELETE on the table, "
             "SELECT on the tables that refer to it, and SELECT, INSERT and DELETE on an archive"
         )
-    return f"of {_classes(root)}"
+    code = errors.code(root) if isinstance(root, DBAPIError) else None
+    return f"of {_classes(root)}, with the code {code}" if code else f"of {_classes(root)}"
 
 
 def _classes(error: BaseException) -> str:

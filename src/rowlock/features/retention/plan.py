@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from rowlock.features.retention.archive_columns import live_columns, plan_copies
 from rowlock.features.retention.failures import describe
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sql import count_due, count_referenced, next_due
@@ -43,24 +44,28 @@ def plan(
             violation=subject.violation,
             next_at=None if kept else next_at,
         )
-        found.append(planned if kept else _with_table_data(db, planned, subject, margins, dry_run=dry_run))
+        found.append(planned if kept else _with_table_data(databases, planned, subject, margins, dry_run=dry_run))
     return found
 
 
 def _with_table_data(
-    db: Database, planned: RetentionPlan, subject: SweptTable, margins: Margins, *, dry_run: bool
+    databases: Mapping[str, Database], planned: RetentionPlan, subject: SweptTable, margins: Margins, *, dry_run: bool
 ) -> RetentionPlan:
-    """Add the table's margin, and with `dry_run` its due rows. If the table can't be read, add the error."""
+    """Add the table's margin, and with `dry_run` its due rows. If the table can't be swept, add the error."""
     try:
         if subject.is_users:
             subject = margins.add_to(subject)
             planned = replace(planned, margin=subject.margin)
-        return _with_dry_run(db, planned, subject) if dry_run else planned
+        return _with_dry_run(databases, planned, subject) if dry_run else planned
     except Exception as error:  # noqa: BLE001 - a custom column type can raise anything on a value that it can't read
-        return replace(planned, error=f"it can't be swept, because {describe(db, error)}")
+        return replace(planned, error=f"it can't be swept, because {describe(databases[subject.database], error)}")
 
 
-def _with_dry_run(db: Database, planned: RetentionPlan, subject: SweptTable) -> RetentionPlan:
+def _with_dry_run(databases: Mapping[str, Database], planned: RetentionPlan, subject: SweptTable) -> RetentionPlan:
+    db = databases[subject.database]
+    if subject.archive is not None:
+        targets = databases[subject.archive.database].run(live_columns, subject.archive.table)
+        plan_copies(subject, db.run(live_columns, subject.table), targets)  # raises if a column is missing
     if subject.is_users:
         subject = db.run(with_references, subject)
     referenced = db.run(count_referenced, subject)

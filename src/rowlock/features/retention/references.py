@@ -73,7 +73,7 @@ def read_references(
                 "through a generic relation or a parent model. Remove one of the two lifecycles"
             )
     keeping_paths = [*((key,) for key in keeping), *_blocking(allowed, name)]
-    keepers = [Keeper(path[-1].table, _is_referred_to(path), path[-1].table.is_in(protected)) for path in keeping_paths]
+    keepers = [Keeper(path[-1].table, _is_referred_to(path), path[-1].is_from(protected)) for path in keeping_paths]
     return References(
         keepers=tuple(sorted(keepers, key=lambda keeper: not keeper.has_rule)),
         reached=tuple(dict.fromkeys(path[-1].table for path in allowed if path[-1].on_delete is not OnDelete.REFUSE)),
@@ -129,7 +129,7 @@ def _is_same_key(one: ForeignKey, other: ForeignKey) -> bool:
 def _first_harmed(paths: Iterable[Path], protected: Collection[TableName]) -> TableName | None:
     """Return a protected table that an action reaches, or one whose action is unknown."""
     for *_, key in paths:
-        if key.on_delete is OnDelete.UNKNOWN or (key.on_delete is not OnDelete.REFUSE and key.table.is_in(protected)):
+        if key.on_delete is OnDelete.UNKNOWN or (key.on_delete is not OnDelete.REFUSE and key.is_from(protected)):
             return key.table
     return None
 

@@ -13,6 +13,7 @@ from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle, Retention, Ttl, highest, overridden, refuse_below, window
 from rowlock.features.retention.reports import FINISHED_FOR, FINISHED_SINCE, MinimumRetention
 from rowlock.features.retention.tables import (
+    ArchiveTarget,
     Guard,
     SweptTable,
     archive_of,
@@ -186,7 +187,7 @@ class Lifecycles:
             tables = (table for table in consumed if (table.database, table.name) == (database, name))
             done = [false() if table.done is None else table.done for table in tables]
             if database == db.name:
-                found.append(replace(subject, when=(*subject.when, *done)))
+                found.append(replace(subject, when=(*subject.when, *done), archive=self._archive_of(subject)))
             archive = subject.archive
             if archive is not None and archive.database == db.name and archive.keep is not None:
                 found.append(_archive_table(subject))
@@ -194,12 +195,20 @@ class Lifecycles:
         found = [replace(subject, protected=protected) for subject in found]
         return [self._with_override(self._with_sources(subject), overrides) for subject in found]
 
+    def _archive_of(self, subject: SweptTable) -> ArchiveTarget | None:
+        if subject.archive is None:
+            return None
+        archives = [(it.archive.database, it.archive.table.fullname) for it in self._declared.values() if it.archive]
+        users = archives.count((subject.archive.database, subject.archive.table.fullname))
+        return replace(subject.archive, is_shared=users > 1)
+
     def _protected(self, consumed: Sequence[ConsumedTable]) -> frozenset[TableName]:
         """Return the tables with a rule of their own, of all databases, because two of those can share a server."""
         names = [*self._floors, *(name for _, name in self._declared)]
         names += [each.archive.table.fullname for each in self._declared.values() if each.archive]
         names += [name for each in consumed for name in (each.name, each.dead_letter_table) if name]
-        return frozenset(map(TableName.parse, names))
+        # A dot usually follows a schema, but it can also be part of a table's name.
+        return frozenset(table for name in names for table in (TableName.parse(name), TableName(None, name)))
 
     def _with_sources(self, subject: SweptTable) -> SweptTable:
         """Add the columns that archives copy into the table's time column."""

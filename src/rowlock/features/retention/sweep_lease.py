@@ -71,7 +71,8 @@ def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, earl
     )
     due = f"(next_at IS NULL OR next_at <= {now} OR next_at > {limit(now, str(whole_ms(every)))})"
     statement = text(
-        f"UPDATE rowlock_sweep SET token = :token, lease_expires_at = {limit(now, str(whole_ms(LEASE)))}"
+        f"UPDATE rowlock_sweep SET token = :token, lease_expires_at = {limit(now, str(whole_ms(LEASE)))},"
+        f" next_at = coalesce(next_at, {now})"  # so that `status` also notices a first sweep that never ends
         f" WHERE name = '{NAME}' AND {free}{'' if early else f' AND {due}'}"
     )
     with db.transaction(conn):

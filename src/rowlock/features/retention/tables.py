@@ -115,6 +115,8 @@ class ArchiveTarget:
     columns: tuple[tuple[Column[Any], Column[Any]], ...]
     """Pairs of source column and archive column."""
     keep: timedelta | None
+    is_shared: bool = False
+    """Whether another table has the same archive. Then a row with the same key and time may be that table's."""
 
 
 def with_references(conn: Connection, db: Database, subject: SweptTable) -> SweptTable:
@@ -190,6 +192,10 @@ def _check_value(column: Column[Any], value: object, *, what: str) -> None:
             )
     elif isinstance(kind, sa.Boolean) and value not in (True, False):
         raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use True or False.")
+    elif isinstance(kind, sa.Integer | sa.Numeric) and isinstance(value, str):  # MySQL would take "sent" for 0
+        raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use a number.")
+    elif isinstance(kind, sa.String) and isinstance(value, int | float):
+        raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use a string.")
     elif not isinstance(value, Hashable):  # a dict or a list in a list
         raise DeclarationError(f"{what}: only_when has {short_repr(value)} for {column.name!r}. Use a single value.")
 

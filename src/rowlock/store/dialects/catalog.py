@@ -70,11 +70,12 @@ class CatalogHooks(ABC):
 
         The columns are `table_schema`, `table_name` and `key_id` for the key, `on_delete` as SQL spells it,
         `is_to_itself`, `column_name` and `referred_name`. `table_schema` is NULL for the session's default schema.
+        `relatives` lists the other tables that show the same rows, such as partitions, or is NULL.
         """
 
     @abstractmethod
     def columns_of(self, conn: Connection, schema: str | None, table: str) -> Sequence[Any]:
-        """Return a row for each column of a user's table: `column_name`, `column_type` and `is_generated`."""
+        """Return each column of a user's table: `column_name`, `column_type`, `is_generated`, `is_always_identity`."""
 
     @abstractmethod
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:

@@ -21,13 +21,15 @@ GALERA = "a Galera cluster"
 _FOREIGN_KEYS = text("""
 SELECT nullif(k.table_schema, database()) AS table_schema, k.table_name AS table_name, k.constraint_name AS key_id,
        (k.table_schema, k.table_name) = (k.referenced_table_schema, k.referenced_table_name) AS is_to_itself,
-       r.delete_rule AS on_delete, k.column_name AS column_name, k.referenced_column_name AS referred_name
+       r.delete_rule AS on_delete, k.column_name AS column_name, k.referenced_column_name AS referred_name,
+       NULL AS relatives
   FROM information_schema.key_column_usage k
   LEFT JOIN information_schema.referential_constraints r USING (constraint_schema, table_name, constraint_name)
  WHERE k.referenced_table_schema = coalesce(:schema, database()) AND k.referenced_table_name = :table
  ORDER BY k.table_name, k.table_schema, k.constraint_name, k.ordinal_position""")
 _COLUMNS = text("""
-SELECT column_name AS column_name, column_type AS column_type, coalesce(generation_expression, '') <> '' AS is_generated
+SELECT column_name AS column_name, column_type AS column_type,
+       coalesce(generation_expression, '') <> '' AS is_generated, 0 AS is_always_identity
   FROM information_schema.columns WHERE table_schema = coalesce(:schema, database()) AND table_name = :table
  ORDER BY ordinal_position""")
 

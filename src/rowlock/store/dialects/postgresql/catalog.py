@@ -50,9 +50,14 @@ SELECT CASE WHEN NOT pg_table_is_visible(t.oid) THEN n.nspname END AS table_sche
        k.oid AS key_id, k.conrelid = k.confrelid AS is_to_itself,
        CASE k.confdeltype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL' WHEN 'd' THEN 'SET DEFAULT'
                           ELSE 'NO ACTION' END AS on_delete,
-       a.attname AS column_name, b.attname AS referred_name
+       a.attname AS column_name, b.attname AS referred_name,
+       ARRAY(WITH RECURSIVE
+               above(oid) AS (SELECT t.oid UNION SELECT inhparent FROM pg_inherits, above WHERE inhrelid = above.oid),
+               below(oid) AS (SELECT t.oid UNION SELECT inhrelid FROM pg_inherits, below WHERE inhparent = below.oid)
+             SELECT CAST(relname AS text) FROM (TABLE above UNION TABLE below) r JOIN pg_class USING (oid)
+              WHERE oid <> t.oid ORDER BY 1) AS relatives
   FROM found k
-  JOIN pg_class t ON t.oid = coalesce(pg_partition_root(k.conrelid), k.conrelid)
+  JOIN pg_class t ON t.oid = k.conrelid
   JOIN pg_namespace n ON n.oid = t.relnamespace
  CROSS JOIN unnest(k.conkey, k.confkey) WITH ORDINALITY AS pair(a, b, place)
   JOIN pg_attribute a ON a.attrelid = k.conrelid AND a.attnum = pair.a
@@ -60,7 +65,8 @@ SELECT CASE WHEN NOT pg_table_is_visible(t.oid) THEN n.nspname END AS table_sche
  WHERE k.conparentid NOT IN (SELECT oid FROM found)
  ORDER BY t.relname, k.oid, pair.place""")
 _COLUMNS = text(f"""
-SELECT attname AS column_name, format_type(atttypid, atttypmod) AS column_type, attgenerated <> '' AS is_generated
+SELECT attname AS column_name, format_type(atttypid, atttypmod) AS column_type, attgenerated <> '' AS is_generated,
+       attidentity = 'a' AS is_always_identity
   FROM pg_attribute WHERE attrelid = {_TABLE} AND attnum > 0 AND NOT attisdropped ORDER BY attnum""")
 
 

@@ -15,13 +15,13 @@ from rowlock.store.types import DialectContext
 # A key that names no columns refers to the primary key. `schema` is an attached file, and keys never leave theirs.
 _FOREIGN_KEYS = """
 SELECT :schema AS table_schema, t.name AS table_name, k.id AS key_id, t.name = :table COLLATE NOCASE AS is_to_itself,
-       k.on_delete, k."from" AS column_name,
+       k.on_delete, NULL AS relatives, k."from" AS column_name,
        coalesce(k."to", (SELECT name FROM pragma_table_info(:table, :file) WHERE pk = k.seq + 1)) AS referred_name
   FROM {file}.sqlite_master t, pragma_foreign_key_list(t.name, :file) k
  WHERE t.type = 'table' AND k."table" = :table COLLATE NOCASE
  ORDER BY t.name, k.id, k.seq"""
 _COLUMNS = text("""
-SELECT name AS column_name, lower(type) AS column_type, hidden > 1 AS is_generated
+SELECT name AS column_name, lower(type) AS column_type, hidden > 1 AS is_generated, 0 AS is_always_identity
   FROM pragma_table_xinfo(:table, :file) ORDER BY cid""")
 
 
