@@ -13,7 +13,7 @@ import pytest
 
 from rowlock import App
 from rowlock.testing import TestApp
-from rowlock.types import Event
+from rowlock.worker.monitoring.events import Event
 from rowlock.worker.state import failure_listeners
 from support.databases import Database
 from support.live import Live
@@ -176,4 +176,4 @@ def test_each_failure_of_a_listener_is_logged(app_factory: Factory, caplog: pyte
     with TestApp(app, allow_failures=True) as t:
         export.enqueue_many([1, 2])
         t.drain()
-    assert [each.exc_info and each.exc_info[0] for each in errors(caplog, "listener")] == [ZeroDivisionError] * 2
+    assert [each.exc_info and each.exc_info[0] for each in errors(caplog, "the listener ")] == [ZeroDivisionError] * 2

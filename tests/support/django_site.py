@@ -27,6 +27,7 @@ from pathlib import Path
 from django.db import connection, transaction
 from rowlock.admin.filters import checked_id
 from rowlock.django import app
+from rowlock.django.result_ids import result_id
 from shop import tasks
 from shop.models import Note, texts
 from support.waiting import wait_until

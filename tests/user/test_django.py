@@ -179,7 +179,7 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
                 app.schedules.put("rolled back", tasks.write.prepare("rolled back"), "@daily")
                 app.jobs.cancel(kept.id)
                 transaction.set_rollback(True)
-            assert [(str(job.id), job.state) for job in app.jobs.list().items] == [(kept.id, "pending")]
+            assert [(result_id(job.id), job.state) for job in app.jobs.list().items] == [(kept.id, "pending")]
             assert not app.schedules.delete("rolled back")
             tasks.write.using(key="k", debounce=0.1).enqueue("replaced")
             with transaction.atomic():

@@ -71,7 +71,7 @@ def test_aenqueue_joins_an_async_batch(database: Database, tmp_path: Path) -> No
                 return await tasks.write.using(batch=batch).aenqueue("kept")
 
         kept = asyncio.run(main())
-        assert [str(job.id) for job in app.jobs.list().items] == [kept.id]
+        assert [result_id(job.id) for job in app.jobs.list().items] == [kept.id]
         """,
         migrate=True,
     )
@@ -545,7 +545,7 @@ def test_atomic_reschedules_a_key_twice(database: Database, tmp_path: Path) -> N
                 for _ in range(2):
                     app.jobs.cancel(key="k")
                     last = tasks.echo.using(key="k").enqueue()
-            assert [str(job.id) for job in app.jobs.list(state="pending").items] == [last.id]
+            assert [result_id(job.id) for job in app.jobs.list(state="pending").items] == [last.id]
         """,
         migrate=True,
     )

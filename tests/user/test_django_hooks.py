@@ -57,8 +57,11 @@ OTHER_HOOKS = """
 from contextlib import contextmanager
 
 @tasks.task(max_attempts=1)
-def export():
+async def export():  # the failure hooks of a sync task run on its thread
     raise ConnectionError
+
+@tasks.task
+def report(): ...
 
 @app.on_failure
 def write_directly(error, ctx):
@@ -79,7 +82,7 @@ def also_as_advised(event):
 
 @app.before_enqueue
 def read_in_before_enqueue(job, headers):
-    if job == export.module_path:
+    if job == report.module_path:
         headers["notes"] = str(Note.objects.count())
 
 @app.middleware
@@ -90,8 +93,9 @@ def write_in_middleware(ctx):
     yield
 
 export.enqueue()
+report.enqueue()
 with app.worker_thread():
-    wait_until(lambda: len(texts()) == 3, 60)
+    wait_until(lambda: len(texts()) >= 3, 60, texts)
 assert sorted(texts()) == ["advised on_failure", "advised settled", "middleware"]
 """
 

@@ -187,7 +187,7 @@ def test_the_database_of_jobs_does_not_follow_the_request(tmp_path: Path) -> Non
         django.core.management.call_command("migrate", database="acme", verbosity=0)
         result = tasks.echo.enqueue()
         django.db.router.routers[0].tenant = None
-        assert [str(job.id) for job in app.jobs.list().items] == [result.id]
+        assert [result_id(job.id) for job in app.jobs.list().items] == [result.id]
         """,
         migrate=True,
     )

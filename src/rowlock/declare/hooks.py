@@ -125,7 +125,8 @@ class HookDecorators:
     def on_failure(self, hook: F) -> F:
         """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker.
 
-        The whole worker waits for it. To send mail or write rows after the last attempt, use `app.on("dead")`.
+        Keep it short: after an async job or a timeout, the whole worker waits for it. To send mail or write rows after
+        the last attempt, use `app.on("dead")`.
 
         Args:
             hook: A sync function.

@@ -475,7 +475,7 @@ class TransactionCases:  # contract: G2
                 tasks.write.enqueue("lost")
                 tasks.typed.enqueue(date(2030, 1, 1))
                 raise KeyError
-        assert [str(job.id) for job in app.jobs.list().items] == [kept.id]
+        assert [result_id(job.id) for job in app.jobs.list().items] == [kept.id]
 
     def test_transactional(self):
         tasks.book.enqueue("a")

@@ -79,7 +79,7 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertContains(self.client.get("/ops/jobs/workers"), "<code>manage.py rowlock run</code>")
         id = tasks.fail.enqueue().id
         drain(allow_failures=True)
-        self.assertContains(self.client.get(f"/ops/jobs/jobs/{id}"), "<code>OPTIONS[&#34;ERRORS&#34;]")
+        self.assertContains(self.client.get(f"/ops/jobs/jobs/{checked_id(id)}"), "<code>OPTIONS[&#34;ERRORS&#34;]")
 
     def test_dashboard_follows_the_admin_site(self):
         self.grant("view_job")
