@@ -210,6 +210,7 @@ def test_a_key_lock_outlasts_the_wait_of_the_callers_insert(  # contract: K2
     assert live.app.jobs.get(job.id).state == "pending"
 
 
+@pytest.mark.new_database
 @pytest.mark.parametrize("method", ["fail_exhausted", "relock"])
 async def test_each_transaction_of_a_row_lock_has_a_limit_behind_a_pooler(  # contract: K2
     app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch, method: str
@@ -230,7 +231,8 @@ async def test_each_transaction_of_a_row_lock_has_a_limit_behind_a_pooler(  # co
     queue.add("one", attempt=1)
     with queue.live.store.engine().connect() as conn:  # a refused settlement locks the row again
         conn.exec_driver_sql(
-            "CREATE TABLE child AS SELECT id FROM mail; ALTER TABLE child ADD FOREIGN KEY (id) REFERENCES mail"
+            "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE check_violation; END';"
+            " CREATE TRIGGER refuse BEFORE DELETE ON mail FOR EACH ROW EXECUTE FUNCTION refuse()"
         )
     letters = queue.letters()
     queue.live.app.close()
