@@ -238,6 +238,7 @@ def test_bad_values_in_every_column_stop_nothing(  # contract: W7
         ("schedule", "backlog", "x"),
         ("schedule", "timing", "x"),
         ("worker", "queues", "x"),
+        ("worker", "hung", "x"),
         ("audit", "detail", "[1]"),
     ],
 )

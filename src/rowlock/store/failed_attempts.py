@@ -119,7 +119,7 @@ def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[Fail
     return [FailedAttempt(**row) for row in rows.mappings()]
 
 
-def lost_before(conn: Connection, records: Sequence[int]) -> Counter[int]:
+def count_lost(conn: Connection, records: Sequence[int]) -> Counter[int]:
     """Return the number of lost attempts of each job."""
     c = schema.attempt.c
     return Counter(conn.scalars(select(c.job_id).where(c.job_id.in_(records), c.outcome == LOST)) if records else ())

@@ -13,7 +13,7 @@ from rowlock.model.attempts.suspects import Suspicion, suspicion
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import lost_before, save_lost
+from rowlock.store.failed_attempts import count_lost, save_lost
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import any_request
 from rowlock.store.probes import Probe
@@ -68,11 +68,11 @@ def _requeue_or_end(
 
 
 def _by_suspicion(conn: Connection, rows: list[Any]) -> dict[Suspicion, list[Any]]:
-    """Group crashed jobs by how they must run next."""
-    before = lost_before(conn, [row.id for row in rows if row.attempt > 1])
+    """Group crashed jobs by how they must run next. Their lost attempts are already stored."""
+    crashes = count_lost(conn, [row.id for row in rows if row.attempt > 1])
     groups: dict[Suspicion, list[Any]] = {}
     for row in rows:
-        level = suspicion(before[row.id] + 1, last_attempt=row.attempt + 1 >= row.max_attempts)
+        level = suspicion(crashes.get(row.id, 1), last_attempt=row.attempt + 1 >= row.max_attempts)
         groups.setdefault(level, []).append(row)
     return groups
 
