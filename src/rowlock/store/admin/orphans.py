@@ -19,14 +19,16 @@ from rowlock.store.admin.audit import AuditContext
 from rowlock.store.admin.cancel import cancel_or_request
 from rowlock.store.admin.records import Filter
 from rowlock.store.connections.database import Database
-from rowlock.store.dialects.base import fetch
+from rowlock.store.driver import fast_path
 from rowlock.store.jobs import sagas
 from rowlock.store.jobs.transitions import ACTIVE, GIVEN_UP
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import uncached
+from rowlock.store.types import cached_text
 
 MAX_GENERATIONS = 20
 """How many generations of ancestors are read. Each costs a statement, and a recursive workflow can have thousands."""
+_SIZES = (1, 4, 16, 64)
+"""The numbers of ids in a read, which repeats the last id to fill one. So a few prepared statements suffice."""
 Waits = dict[int, list[Any]]
 """For each child, one row for each batch that waits for it. The row describes that batch's parent, too."""
 
@@ -75,9 +77,17 @@ def find(conn: Connection, db: SqlContext, ids: Collection[int], ignored_batch: 
 def _batches_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> list[Any]:
     """Return a row for each batch of those of the jobs that were created as children, and can be cancelled."""
     rows: list[Any] = []
-    for part in batched(sorted(ids), db.dialect.max_batch):
-        # Select `ended_at`. In the WHERE clause, it could make the optimizer read all open batches.
-        statement = f"""
+    for part in batched(sorted(ids), _SIZES[-1]):
+        size = next(each for each in _SIZES if each >= len(part))
+        params = {f"id{number}": part[min(number, len(part) - 1)] for number in range(size)}
+        rows += fast_path.fetch(conn, cached_text(_statement(db, size)), params | db.now_params())
+    return rows
+
+
+def _statement(db: SqlContext, size: int) -> str:
+    ids = ", ".join(f":id{number}" for number in range(size))
+    # Select `ended_at`. In the WHERE clause, it could make the optimizer read all open batches.
+    return f"""
 SELECT m.job_id, m.batch_id, m.added_by_id, j.state, j.compensation, b.ended_at,
        (SELECT count(*) FROM rowlock_cancel k WHERE k.job_id = m.job_id) AS requests,
        s.kind AS step_kind, s.status AS step_status,
@@ -88,10 +98,8 @@ SELECT m.job_id, m.batch_id, m.added_by_id, j.state, j.compensation, b.ended_at,
   FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id JOIN rowlock_batch b ON b.id = m.batch_id
   LEFT JOIN rowlock_step s {db.dialect.force_index("rowlock_step_batch_id")} ON s.batch_id = b.id
   LEFT JOIN rowlock_job p ON p.id = b.parent_id
- WHERE m.job_id {db.dialect.in_ids(part)} AND coalesce(j.compensation, '') <> '{Compensation.PAST_POINT}'
+ WHERE m.job_id IN ({ids}) AND coalesce(j.compensation, '') <> '{Compensation.PAST_POINT}'
    AND (SELECT c.parent_id FROM rowlock_batch c WHERE c.id = j.batch_id) IS NOT NULL"""
-        rows += fetch(conn, uncached(statement), db.now_params())
-    return rows
 
 
 def _still_waits(row: Any) -> bool:
