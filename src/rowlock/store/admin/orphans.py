@@ -71,7 +71,8 @@ def find(conn: Connection, db: SqlContext, ids: Collection[int], ignored_batch: 
             break
 
     unwanted = _unwanted(waits, reached | _past_deadline(conn, db, waits))
-    return {id: waits[id][0].state for id in unwanted} | dict.fromkeys(reached, State.CANCELLED)
+    states: dict[int, str] = {id: waits[id][0].state for id in unwanted}
+    return states | dict.fromkeys(reached, State.CANCELLED.value)
 
 
 def _batches_of(conn: Connection, db: SqlContext, ids: Collection[int]) -> list[Any]:
