@@ -307,7 +307,7 @@ async def test_a_task_that_is_cancelled_before_its_start_leaves_no_coroutine_to_
     loop = asyncio.get_running_loop()
     stray_tasks.install(loop)
     stray_tasks.current.set(SimpleNamespace())
-    keep_alive = asyncio.sleep(30)
+    keep_alive = asyncio.Event().wait()
     task = asyncio.create_task(keep_alive)
     task.cancel()
     await asyncio.wait([task])
