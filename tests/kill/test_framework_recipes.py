@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,13 @@ def set_up_django(recipe: Recipe, project: str) -> None:
     recipe.patch.setenv("DJANGO_SETTINGS_MODULE", f"{project}.settings")
     recipe.script("from django.core.management import call_command; call_command('migrate')")
     recipe.command = ["manage.py", "rowlock", "run"]
+
+
+def install(requirement: str, folder: Path) -> str:
+    """Install a library that only one slow test needs into this folder, and return the folder."""
+    pip = [sys.executable, "-m", "pip"]
+    subprocess.run([*pip, "install", "-q", "--no-deps", "--target", folder, requirement], check=True)
+    return str(folder)
 
 
 def copy_django_guide(recipe: Recipe) -> None:
@@ -68,6 +76,60 @@ deactivate.enqueue(uid=User.objects.create_user("ann").pk)
     assert (recipe.finish(), recipe.column("SELECT is_active FROM auth_user")) == ({"succeeded": 1}, [False])
 
 
+OLD_BACKEND_SETTINGS = """
+import os, sys
+sys.path.append({library!r})
+INSTALLED_APPS += ["django_tasks_db"]
+TASKS["default"]["QUEUES"] = ["default", "mail"]
+if os.path.exists("use_old_backend"):
+    INSTALLED_APPS.remove("rowlock.django")
+    TASKS["default"]["BACKEND"] = "django_tasks_db.DatabaseBackend"
+"""
+KILL_AT_SECOND_DELETE = """
+import os, signal
+from django.db.models.signals import post_delete
+
+deleted = []
+def kill(**_):
+    if deleted: os.kill(os.getpid(), signal.SIGKILL)
+    deleted.append(True)
+post_delete.connect(kill)
+import move_tasks
+"""
+
+
+def test_the_tasks_of_django_tasks_db_move_once(recipe: Recipe, tmp_path_factory: pytest.TempPathFactory) -> None:
+    library = install("django-tasks-db==0.13.0", tmp_path_factory.mktemp("library"))
+    copy_django_guide(recipe)
+    with Path("mysite/settings.py").open("a") as settings:
+        settings.write(OLD_BACKEND_SETTINGS.format(library=library))
+    set_up_django(recipe, "mysite")
+    tasks = Path("shop/tasks.py")
+    new = tasks.read_text()
+    tasks.write_text("from django_tasks import task\n@task\ndef create_team(name): ...")
+    Path("use_old_backend").touch()
+    recipe.script("""
+from datetime import UTC, datetime
+from shop.tasks import create_team
+create_team.enqueue("Sales")
+create_team.using(queue_name="mail", priority=10).enqueue(name="Support")
+create_team.using(run_after=datetime(2100, 1, 1, tzinfo=UTC)).enqueue("Future")
+""")
+    Path("use_old_backend").unlink()
+    tasks.write_text(new)
+
+    recipe.script(KILL_AT_SECOND_DELETE, exits=-signal.SIGKILL)
+    assert recipe.table.rows() == []
+    for _ in range(2):
+        recipe.script("import move_tasks")
+
+    assert recipe.finish(waiting=1) == {"succeeded": 2, "pending": 1}
+    assert recipe.column("SELECT name FROM auth_group ORDER BY name") == ["Sales", "Support"]
+    assert recipe.column("SELECT priority FROM rowlock_job WHERE queue = 'mail'") == [90]
+    [delayed] = recipe.app.jobs.list(state="pending").items
+    assert delayed.run_at == datetime(2100, 1, 1, tzinfo=UTC)
+
+
 TENANT_SETTINGS = """
 DATABASES["default"] = dict(
     ENGINE="django_tenants.postgresql_backend",
@@ -90,11 +152,7 @@ class Shop(AppConfig):
 
 @pytest.fixture(scope="module")
 def django_tenants(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """A folder with that library, which only this slow test needs."""
-    folder = str(tmp_path_factory.mktemp("library"))
-    pip = [sys.executable, "-m", "pip"]
-    subprocess.run([*pip, "install", "-q", "--no-deps", "--target", folder, "django-tenants==4.0.1"], check=True)
-    return folder
+    return install("django-tenants==4.0.1", tmp_path_factory.mktemp("library"))
 
 
 @every_fault

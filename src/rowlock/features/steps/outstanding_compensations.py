@@ -132,7 +132,8 @@ def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
         yield Problem(
             ProblemKind.OUTSTANDING_COMPENSATION,
             f"{pluralize(count, 'dead or blocked saga')} with work half done: job {oldest}",
-            "Fix the cause, then replay. Or inspect the job, to see whether a cancel would compensate it instead.",
+            "Fix the cause, then replay the job. To undo its work instead, cancel it. "
+            "Not every saga can be cancelled, so inspect the job first.",
             ("jobs", "explain", str(oldest), *db.database_option),
             count=count,
             job_id=oldest,
