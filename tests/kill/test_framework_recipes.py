@@ -76,6 +76,20 @@ deactivate.enqueue(uid=User.objects.create_user("ann").pk)
     assert (recipe.finish(), recipe.column("SELECT is_active FROM auth_user")) == ({"succeeded": 1}, [False])
 
 
+def test_the_django_view_cancels_an_export_that_a_kill_has_restarted(recipe: Recipe) -> None:
+    copy_django_guide(recipe)
+    set_up_django(recipe, "mysite")
+    recipe.script("from shop.tasks import export; open('id', 'w').write(export.enqueue(100_000_000).id)")
+    recipe.plan("kill", "writing page")
+    recipe.wait_for("writing page", 3)
+    recipe.script("""
+from django.test import RequestFactory
+from shop.views import cancel
+cancel(RequestFactory().post("/"), open("id").read())
+""")
+    assert recipe.finish() == {"cancelled": 1}
+
+
 OLD_BACKEND_SETTINGS = """
 import os, sys
 sys.path.append({library!r})

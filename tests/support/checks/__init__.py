@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from io import StringIO
+from pathlib import Path
+
+from support.zygote import run_python
 
 
 def printed(function: Callable[[], object]) -> list[str]:
@@ -15,3 +18,10 @@ def printed(function: Callable[[], object]) -> list[str]:
     with redirect_stdout(StringIO()) as output:
         function()
     return output.getvalue().splitlines()
+
+
+def run_django_tests(module: str, code: str) -> None:
+    """Write a module of tests into the page's Django project, and run it."""
+    Path(f"{module}.py").write_text(code, encoding="utf-8")
+    done = run_python("manage.py", "test", module, folder=Path.cwd(), timeout=120)
+    assert done.returncode == 0, done.stderr

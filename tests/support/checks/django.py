@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
-from support.zygote import run_python
+from support.checks import run_django_tests
 
 VIEWS = """
 from django.test import TestCase, override_settings
@@ -58,14 +57,8 @@ class Bulk(TestCase):
 
 
 def the_views_show_and_cancel_only_a_signed_export(page: Any) -> None:
-    _run_tests("check_views", VIEWS)
+    run_django_tests("check_views", VIEWS)
 
 
 def a_bulk_enqueue_joins_the_transaction(page: Any) -> None:
-    _run_tests("check_bulk", BULK)
-
-
-def _run_tests(module: str, code: str) -> None:
-    Path(f"{module}.py").write_text(code, encoding="utf-8")
-    done = run_python("manage.py", "test", module, folder=Path.cwd(), timeout=120)
-    assert done.returncode == 0, done.stderr
+    run_django_tests("check_bulk", BULK)
