@@ -46,6 +46,7 @@ plugins:
           paths: [src]
           options:
             annotations_path: source
+            docstring_options: { returns_multiple_items: false } # or each line of "Returns" becomes a bullet
             docstring_section_style: list
             filters: ["!^_"]
             heading_level: 3

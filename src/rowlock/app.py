@@ -162,6 +162,16 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     A URL may be given here or in the settings, not in both. Rowlock connects to a database when it is first used.
 
+    Examples:
+        ```python
+        app = App("sqlite:///shop.db", max_attempts=3, timeout="30s")
+
+
+        @app.job
+        def send_receipt(order: int) -> None:
+            send_mail(f"Thank you for order {order}")
+        ```
+
     Args:
         url_or_engine: The database named "default": a URL (sqlite:///file, postgresql://, mysql://, mariadb://),
             also as pydantic's `PostgresDsn`, an Engine, an AsyncEngine, or the pair `(engine, async_engine)`.
@@ -372,6 +382,16 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def queue(self, name: str, *, workers: int | None = None) -> None:
         """Declare a queue, and how many of its jobs one process runs at once.
 
+        Examples:
+            ```python
+            app.queue("video", workers=2)
+
+
+            @app.job(queue="video")
+            def convert(video: int) -> None:
+                transcode(video)
+            ```
+
         Args:
             name: The queue's name, 1..128 bytes.
             workers: Its slots in each process, 1..256. By default the settings give the number.
@@ -391,6 +411,16 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         per: str | None = None,
     ) -> None:
         """Declare a concurrency or rate limit for all jobs with `limit=name`, over all workers of a database.
+
+        Examples:
+            ```python
+            app.limit("mail", rate=100, every="1m")
+
+
+            @app.job(limit="mail")
+            def send_receipt(order: int) -> None:
+                send_mail(f"Thank you for order {order}")
+            ```
 
         Args:
             name: The name that jobs give as `limit=`, 1..128 bytes, without colons or braces.
@@ -413,9 +443,15 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         aliases: Sequence[str] = (),
         **options: Unpack[ScheduleOptions],
     ) -> None:
-        """Declare a schedule with arguments: `app.schedule("eu-report", report.prepare("eu"), "0 6 * * *")`.
+        """Declare a schedule with arguments.
 
         Call it at import time. To create schedules while the program runs, use `app.schedules.put`.
+
+        Examples:
+            ```python
+            app.schedule("eu-report", report.prepare("eu"), "0 6 * * *")
+            app.schedule("us-report", report.prepare("us"), "0 12 * * *")
+            ```
 
         Args:
             name: The schedule's name, 1..1,024 bytes.
@@ -448,6 +484,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Let every write in the `with` block, such as an enqueue or a cancel, join this connection. Blocks can nest.
 
         You must commit that connection, also if an enqueue is its only write.
+
+        Examples:
+            ```python
+            with Session(engine) as session, app.bind(session):
+                session.add(Order(id=7))
+                send_invoice.enqueue(7)
+                session.commit()  # saves the order and the job
+            ```
 
         Args:
             connection: As for `job.using`.
@@ -490,6 +534,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
     ) -> list[Enqueued]:
         """Store prepared calls of any jobs of one database, all or none. Every enqueue ends up here.
+
+        Examples:
+            ```python
+            calls = [send_invoice.prepare(7), remind.using(delay="14d").prepare(7)]
+            invoice, reminder = app.enqueue_many(calls)
+            reminder.state  # => "pending"
+            ```
 
         Args:
             calls: What `job.prepare(…)` returns. The calls of each job are written together.
@@ -537,9 +588,15 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     ) -> NewBatch:
         """Collect jobs, and enqueue the callback `then` once when all of them have ended, also if some failed.
 
-        Write `with app.batch(then=finish.prepare(order=7)) as batch:`, or `async with`, and in the block
-        `thumbnail.using(batch=batch).enqueue(7)`. Handlers of the batch's jobs can add more with `batch=ctx.batch`.
+        Use it with `with` or `async with`. Handlers of the batch's jobs can add more with `batch=ctx.batch`.
         Without any job, `then` is enqueued at the end of the block.
+
+        Examples:
+            ```python
+            with app.batch(then=publish_album.prepare(album=7)) as batch:
+                for image in (1, 2, 3):
+                    thumbnail.using(batch=batch).enqueue(image)
+            ```
 
         Args:
             then: A prepared call, or a job that needs no arguments. A parameter that is annotated with `BatchEnded`
@@ -716,6 +773,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def migrate(self) -> dict[str, list[str]]:
         """Create, upgrade and repair Rowlock's tables in every database and listed schema.
 
+        Examples:
+            ```python
+            app = App("sqlite:///new.db")
+            app.migrate()  # creates the tables
+            app.migrate()  # => {"default": []}
+            ```
+
         Returns:
             For the name of each database, a list of what was created there.
 
@@ -771,7 +835,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @keeps_frozen_errors
     def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[object]:
-        """Run a worker on a thread of its own during the block: `with app.worker_thread():`. See `worker`.
+        """Run a worker on a thread of its own during the block. See `worker`.
+
+        Examples:
+            ```python
+            with app.worker_thread():
+                job = send_invoice.enqueue(7)
+                send_invoice.wait_result(job.id, timeout="1m")
+            ```
 
         Args:
             queues: The names of the queues to serve, None for all.
@@ -788,6 +859,13 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def run_burst(self, *, queues: Collection[str] | None = None) -> bool:
         """Run a worker until no job is due or running, as `rowlock run --burst` does. It handles no signals.
+
+        Examples:
+            ```python
+            job = send_invoice.enqueue(7)
+            app.run_burst()
+            app.jobs.get(job.id).state  # => "succeeded"
+            ```
 
         Args:
             queues: The names of the queues to serve, None for all.
@@ -829,7 +907,18 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         serve.stop(self)
 
     def dashboard(self, *, authorize: Authorize | None = None) -> Callable[..., Awaitable[None]]:
-        """Return the dashboard as an ASGI application, to mount it in yours: `api.mount("/jobs", app.dashboard(…))`.
+        """Return the dashboard as an ASGI application, to mount it in yours.
+
+        Examples:
+            ```python
+            def authorize(request: Request) -> Access | None:
+                user = current_user(request)  # your own login
+                return Access(user.name, act=True) if user and user.is_staff else None
+
+
+            api = FastAPI()
+            api.mount("/jobs", app.dashboard(authorize=authorize))
+            ```
 
         Args:
             authorize: A sync or async function that gets each `starlette.requests.Request`, and returns an `Access`, or

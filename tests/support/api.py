@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
+import itertools
 import pkgutil
 import re
 import sys
@@ -38,6 +39,9 @@ SNAPSHOT = ROOT / "tests/unit/public_api.txt"
 HEADER = """\
 Rowlock's interface. `make api` writes this file, and test_public_names.py fails if it is out of date.
 A changed or removed line breaks programs, unless docs/is-it-for-me/stability.md calls that part provisional."""
+
+PLAIN_FIELDS = {"id", "name", "database", "queue", "table"}
+"""The fields whose name says it all."""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -147,6 +151,32 @@ def members(cls: type) -> dict[str, list[str]]:
     is_ordered = hasattr(cls, "__match_args__")
     order = [name for owner in reversed(_lineage(cls)) for name, _ in _declared(owner)] if is_ordered else []
     return dict(sorted(found.items(), key=lambda item: (order.index(item[0]) if is_ordered else 0, item[0])))
+
+
+def _docstrings(cls: type) -> Iterator[tuple[str, str]]:
+    """Yield the name and the docstring of each member that has one. That of a field is the string below it."""
+    for node in ast.walk(_node(cls)):
+        if isinstance(node, Function) and (text := ast.get_docstring(node)):
+            yield node.name, text
+        if isinstance(node, ast.ClassDef | Function):
+            for above, below in itertools.pairwise(node.body):
+                match above, below:
+                    case ast.AnnAssign(target=name) | ast.Assign(targets=[name]), ast.Expr(ast.Constant(str(text))):
+                        yield ast.unparse(name).removeprefix("self."), text
+
+
+def docstring_of(value: Any) -> str | None:
+    """Return the docstring in the source of a class or a function. A dataclass makes up a `__doc__` if it has none."""
+    return ast.get_docstring(_node(value))
+
+
+def members_without_text(cls: type) -> set[str]:
+    """Return the members that lack a docstring. A field needs none if it is plain, or its class's text names it."""
+    described = {name for owner in _lineage(cls) for name, _ in _docstrings(owner)}
+    functions = {node.name for owner in _lineage(cls) for node in _node(owner).body if isinstance(node, Function)}
+    text = "\n".join(docstring_of(owner) or "" for owner in _lineage(cls))
+    named = {*re.findall(r"`(\w+)`", text), *re.findall(r"^    (\w+): ", text, re.MULTILINE)}
+    return members(cls).keys() - {"__init__"} - described - ((named | PLAIN_FIELDS) - functions)
 
 
 def is_made_by_rowlock(cls: type) -> bool:

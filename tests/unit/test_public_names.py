@@ -115,6 +115,20 @@ def test_the_reference_has_every_name_of_the_package() -> None:
     assert {f"rowlock.types.{name}" for name in types.__all__} <= api.reference().keys()
 
 
+def test_every_class_and_function_of_the_reference_has_a_docstring() -> None:
+    definitions = {
+        path: each for path, each in api.public().items() if inspect.isclass(each) or inspect.isfunction(each)
+    }
+    assert len(definitions) > 100
+    assert [path for path, each in definitions.items() if not api.docstring_of(each)] == []
+
+
+def test_every_member_has_text_unless_its_name_says_it_all() -> None:
+    classes = {path: each for path, each in api.public().items() if inspect.isclass(each)}
+    bare = [f"{path}.{name}" for path, cls in classes.items() for name in sorted(api.members_without_text(cls))]
+    assert bare == []
+
+
 def documented() -> Iterator[tuple[Any, str]]:
     """Yield each function of the reference with its docstring. An async form also gets that of its sync form."""
     values = [getattr(module, name) for module in (rowlock, types, testing, adapters) for name in module.__all__]

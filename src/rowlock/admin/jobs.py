@@ -93,6 +93,13 @@ class StoredJobs:
     def get(self, id: int | str, *, database: str | None = None) -> JobRecord:
         """Return one job, without its payload.
 
+        Examples:
+            ```python
+            job = app.jobs.get(send_invoice.enqueue(7).id)
+            job.state  # => "pending"
+            job.attempt  # => 0
+            ```
+
         Args:
             id: The job's id, as in `Enqueued`.
             database: The name of a configured database. Optional if there is only one, or one named "default".
@@ -142,6 +149,13 @@ class StoredJobs:
         **filter: Unpack[JobFilter],
     ) -> Page:
         """Return a page of the jobs that match every given filter, newest first.
+
+        Examples:
+            ```python
+            send_invoice.using(queue="mail", key="order:7").enqueue(7)
+            page = app.jobs.list(queue="mail", state="pending", limit=20)
+            [job.key for job in page.items]  # => ["order:7"]
+            ```
 
         Args:
             limit: The size of the page, 1..1,000.
@@ -244,6 +258,15 @@ class StoredJobs:
 
         A job with steps retries the step whose failure has ended it. A failure that other steps have followed
         needs `force=True`, because they may have replaced or undone the work. `explain` names the one that it retries.
+
+        Examples:
+            ```python
+            job = send_invoice.enqueue(7)
+            app.jobs.cancel(job.id)
+            app.jobs.replay(job.id).count  # => 1
+
+            app.jobs.replay(queue="mail", state="dead")  # all dead jobs of a queue
+            ```
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
@@ -414,6 +437,15 @@ class StoredJobs:
 
         Past its point of no return, a job is cancelled only with `force`. A key or a filter skips it, and counts it in
         `refused`. A request that commits just after a running job has passed the point is discarded and logged.
+
+        Examples:
+            ```python
+            job = remind.using(delay="14d").enqueue(7)
+            app.jobs.cancel(job.id)  # => "cancelled"
+
+            remind.using(delay="14d", key="order:8").enqueue(8)
+            app.jobs.cancel(job=remind.name, key="order:8").count  # => 1
+            ```
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.

@@ -67,6 +67,12 @@ class Queues:
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Stop all workers from claiming jobs of a queue, until it is resumed. Running jobs finish.
 
+        Examples:
+            ```python
+            app.queues.pause("mail")  # => True
+            app.queues.resume("mail")  # => True
+            ```
+
         Args:
             name: The queue's name. It can belong to another program.
             connection: As for `job.using`, with the same default. The change is written in its transaction.

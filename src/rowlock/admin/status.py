@@ -37,17 +37,25 @@ class DatabaseStatus:
 
     name: str
     problems: tuple[Problem, ...]
+    """What is wrong in this database. Empty if all is well."""
     workers: int
     """The number of live worker processes."""
     slots: Mapping[str, int]
     """The total concurrency of the live workers, for each queue that they serve."""
     due: int
+    """The number of pending jobs that are due."""
     running: int
+    """The number of running jobs."""
     retrying: int
+    """The number of pending jobs that have used an attempt, and whose next one isn't due yet."""
     waiting: int
+    """The number of pending jobs that sleep in a step, or wait for a signal or their children."""
     scheduled: int
+    """The number of pending jobs whose first attempt isn't due yet."""
     dead: int
+    """The number of dead jobs."""
     blocked: int
+    """The number of blocked jobs."""
     queues: tuple[QueueInfo, ...]
     """The queues, with their pending and running jobs. Queue tables also have their dead rows."""
     failures: tuple[FailureSummary, ...]

@@ -144,6 +144,16 @@ class JobDecorators:
     ) -> Job[..., Any] | JobDecorator:
         """Declare a function as a job: `@app.job`, or `@app.job(max_attempts=5, timeout="30s")`.
 
+        Examples:
+            ```python
+            @app.job(max_attempts=5, timeout="30s")
+            def send_receipt(order: int) -> None:
+                send_mail(f"Thank you for order {order}")
+
+
+            send_receipt.enqueue(7)
+            ```
+
         Args:
             function: A sync or async function with any signature. A parameter without an annotation takes a JSON value.
                 One that is annotated with `Context` gets it from the worker; type checkers need it first. The returned
@@ -231,6 +241,19 @@ class JobDecorators:
 
 class JobGroup(JobDecorators):
     """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
+
+    Examples:
+        ```python
+        jobs = JobGroup(max_attempts=5, timeout="30s")
+
+
+        @jobs.job
+        def send_receipt(order: int) -> None:
+            send_mail(f"Thank you for order {order}")
+
+
+        app.include(jobs)
+        ```
 
     Args:
         database: The database that stores its jobs, unless they name another one.

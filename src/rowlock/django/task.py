@@ -52,6 +52,13 @@ class Task(_BaseTask):
     def using(self, **options: Any) -> Self:
         """Return a copy of the task with options for its enqueues.
 
+        Examples:
+            ```python
+            once = welcome.using(key=f"user:{user.pk}", delay="5m")
+            first = once.enqueue(user.pk)
+            once.enqueue(user.pk).id == first.id  # => True
+            ```
+
         Args:
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`, and those of Rowlock's
                 `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`. None means

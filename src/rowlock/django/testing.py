@@ -24,6 +24,14 @@ __all__ = ["aadvance", "adrain", "advance", "drain", "enqueued"]
 def drain(limit: int = MAX_LIMIT, *, task: Any = None, schedules: bool = True, allow_failures: bool = False) -> int:
     """Run due tasks and jobs on the test's connection until none is due, including those that they enqueue.
 
+    Examples:
+        ```python
+        result = welcome.enqueue(user.pk)
+        drain()  # => 1
+        result.refresh()
+        result.status  # => "SUCCESSFUL"
+        ```
+
     Args:
         limit: The maximum number of attempts, 1..10,000.
         task: Run only this task or job.
@@ -50,6 +58,14 @@ def drain(limit: int = MAX_LIMIT, *, task: Any = None, schedules: bool = True, a
 
 def advance(delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetime:
     """Move Rowlock's clock forward until the end of the test. `timezone.now()` doesn't change.
+
+    Examples:
+        ```python
+        welcome.using(delay="1h").enqueue(user.pk)
+        drain()  # => 0
+        advance(hours=1)
+        drain()  # => 1
+        ```
 
     Args:
         delta: The step, up to 100 years: seconds, a timedelta or a string such as "5m".

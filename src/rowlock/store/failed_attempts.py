@@ -30,15 +30,20 @@ class FailedAttempt:
     attempt: int
     """The attempt number, starting at 1."""
     worker: str | None
+    """The name of the worker that ran the attempt, or None."""
     started_at: datetime | None
+    """When the attempt was claimed."""
     ended_at: datetime
+    """When its end was written."""
     outcome: str
     """How the attempt ended.
 
     The value is failed, timed_out, retry, dead, cancelled, interrupted (by a shutdown) or lost (the worker died).
     """
     category: str | None
+    """The kind of failure, an `ErrorCategory`, or None."""
     error_class: str | None
+    """The exception's class, or None if there was no exception."""
     error_location: str | None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     error_text: str | None

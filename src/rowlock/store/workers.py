@@ -47,6 +47,7 @@ class WorkerInfo:
     running: Mapping[str, int]
     """The number of running jobs, by job name. Only rows of `rowlock_job` count."""
     started_at: datetime
+    """When the worker started."""
     seen_at: datetime
     """The time of the worker's last heartbeat. Heartbeats are sent every minute."""
     is_alive: bool

@@ -59,6 +59,7 @@ class Failure(NamedTuple):
 
     record: JobRecord
     exception: BaseException
+    """The exception that the handler raised."""
 
 
 class TestApp:
@@ -66,6 +67,14 @@ class TestApp:
 
     Inside the block, the application has the default settings, a frozen clock, and temporary SQLite files.
     It keeps its own `job.errors`, `job.payload_max` and `job.timeout_max_ms`.
+
+    Examples:
+        ```python
+        with TestApp(app) as t:
+            job = send_invoice.enqueue(7)
+            t.drain()
+            t.jobs.get(job.id).state  # => "succeeded"
+        ```
 
     Args:
         app: The application under test.
@@ -209,6 +218,15 @@ class TestApp:
         In a handler, this also renews the leases of running jobs, and an attempt times out if the clock passes its
         deadline.
 
+        Examples:
+            ```python
+            with TestApp(app) as t:
+                remind.using(delay="14d").enqueue(7)
+                t.drain()  # => 0
+                t.advance(days=14)
+                t.drain()  # => 1
+            ```
+
         Args:
             delta: The step, up to 100 years: seconds, a timedelta or a string such as "5m".
             **parts: The step as keywords of `timedelta`, such as `hours=2`.
@@ -228,6 +246,13 @@ class TestApp:
         isn't raised here. It fails the test at the end, unless the test reads `failures`. As in a worker, handlers
         don't see the context variables of the test. While `app.lifespan` is open, as in FastAPI's `TestClient`, async
         handlers run on its event loop, so they can use the application's connection pool.
+
+        Examples:
+            ```python
+            with TestApp(app) as t:
+                send_invoice.enqueue_many([7, 8])
+                t.drain()  # => 2
+            ```
 
         Args:
             limit: The maximum number of attempts.
@@ -358,6 +383,13 @@ class TestApp:
         state: State | str | None = None,
     ) -> list[EnqueuedJob]:
         """Assert that matching jobs were enqueued.
+
+        Examples:
+            ```python
+            with TestApp(app) as t:
+                send_invoice.enqueue(7)
+                t.assert_enqueued(send_invoice, where={"order": 7}, count=1)
+            ```
 
         Args:
             job: The declared job.

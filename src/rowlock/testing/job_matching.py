@@ -27,6 +27,7 @@ class EnqueuedJob:
     """An enqueued job, with its decoded `arguments`."""
 
     record: JobRecord
+    """The stored job, with its id, state and times."""
     _job: Job[Any, Any] = field(repr=False, compare=False)
     _payload: bytes = field(repr=False, compare=False)
     _schemas: Mapping[str, str] = field(repr=False, compare=False)

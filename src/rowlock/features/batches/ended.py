@@ -18,9 +18,13 @@ class BatchEnded(LateArgument):
     """
 
     id: int
+    """The batch's id."""
     succeeded: int
+    """The number of its jobs that have succeeded."""
     dead: int
+    """The number of its jobs that are dead."""
     cancelled: int
+    """The number of its jobs that were cancelled."""
     purged: int
 
     @classmethod

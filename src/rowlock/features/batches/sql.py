@@ -91,11 +91,15 @@ class BatchStatus:
     job: str
     """The name of the callback, which is enqueued when all jobs have ended. For children, their parent's name."""
     created_at: datetime
+    """When the batch was created."""
     ended_at: datetime | None
     """When the batch ended. None while the batch is open."""
     succeeded: int
+    """The number of its jobs that have succeeded."""
     dead: int
+    """The number of its jobs that are dead."""
     cancelled: int
+    """The number of its jobs that were cancelled."""
     purged: int
     """Dead or blocked jobs that somebody has purged."""
     blocked: int

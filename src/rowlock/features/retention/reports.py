@@ -31,6 +31,7 @@ class TableSweep:
     database: str
     table: str
     swept: int = 0
+    """The number of rows deleted or archived."""
     skipped: int = 0
     """The number of expired rows that were kept by a reference, a guard, a lock, a concurrent update or an error."""
     finished: bool = True
@@ -54,7 +55,9 @@ class SweepReport:
     finished: bool = True
     """False if the sweep was cut short, and will continue soon. A finished one can have `skipped` and `errors`."""
     seconds: float = 0.0
+    """How long the sweep took."""
     tables: tuple[TableSweep, ...] = ()
+    """The result for each table."""
 
     def _plus(self, other: SweepReport) -> SweepReport:
         """Return the sum of two reports: of two databases, or of two parts of a sweep."""
@@ -81,6 +84,7 @@ class RetentionPlan:
     column: str | None
     """The column from which the age is counted; None if rows are kept forever."""
     declared: timedelta | None
+    """The retention period that the lifecycle declares; None if rows are kept forever."""
     window: timedelta | None
     """The effective retention period: a valid override from the settings, or else the declared period."""
     at_least: timedelta | None
@@ -88,6 +92,7 @@ class RetentionPlan:
     who: str | None
     """The code that requires `at_least`."""
     archive: str | None
+    """The table to which expired rows are moved; None without an archive."""
     violation: str | None
     """Why an override is rejected."""
     next_at: datetime | None

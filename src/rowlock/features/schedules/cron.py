@@ -44,6 +44,13 @@ class Cron:
 
     Two crons are equal if they have the same zone and their fields match the same values. Raises `ArgumentError` if the
     expression is invalid or never occurs, or the time zone is unknown.
+
+    Examples:
+        ```python
+        @app.job(schedule=Cron("0 9 * * MON-FRI", timezone="Europe/Berlin"))
+        def send_digest() -> None:
+            send_mail("Good morning")
+        ```
     """
 
     def __init__(self, text: str, timezone: str | EllipsisType = ...) -> None:

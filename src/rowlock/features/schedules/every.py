@@ -14,11 +14,18 @@ _UNITS = {"day": 86_400, "hour": 3_600, "minute": 60, "second": 1}
 
 
 class Every:
-    """A schedule with a fixed interval: `Every("10s")`.
+    """A schedule with a fixed interval.
 
     Intervals are counted from the schedule's `start_at`, or else from 1970-01-01 00:00 UTC. So all workers agree on the
     times, and a restart doesn't move them. After downtime, only the latest missed run is enqueued, unless `catch_up`
     says otherwise.
+
+    Examples:
+        ```python
+        @app.job(schedule=Every("10m"))
+        def refresh_prices() -> None:
+            download_prices()
+        ```
 
     Args:
         interval: 1 second to 366 days: seconds, a timedelta or a string such as "5m".

@@ -47,6 +47,7 @@ class ScheduleState(StrEnum):
     """The state of a schedule, as this application sees it."""
 
     OK = "ok"
+    """The schedule enqueues its job at its times."""
     NEW = "new"
     """No worker has seen the declared schedule yet. It starts when the first worker sees it."""
     CHANGED = "changed"
@@ -69,7 +70,9 @@ class ScheduleInfo:
     """The schedule's name. For `schedule=` on a job, it is the job's name."""
     database: str
     state: ScheduleState
+    """Whether the schedule works, or why it doesn't."""
     job: str
+    """The name of the job that it enqueues."""
     declared: bool
     """False for a schedule from `app.schedules.put`."""
     expression: str

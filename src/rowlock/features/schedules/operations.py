@@ -52,10 +52,16 @@ class Schedules:
         detached: bool = False,
         **options: Unpack[ScheduleOptions],
     ) -> bool:
-        """Create or replace a schedule at run time: `put("digest:42", digest.prepare(42), "0 8 * * *")`.
+        """Create or replace a schedule at run time.
 
         New times apply from now on. A run that is already due is still enqueued, with the new call. A paused schedule
         stays paused.
+
+        Examples:
+            ```python
+            app.schedules.put("digest:42", digest.prepare(42), "0 8 * * *")  # => True
+            app.schedules.put("digest:42", digest.prepare(42), "0 9 * * *")  # => False
+            ```
 
         Args:
             name: The schedule's name, 1..1,024 bytes.

@@ -53,7 +53,9 @@ class StepInfo:
     it again). A compensation can also be outstanding or dropped.
     """
     started_at: datetime
+    """When the step began."""
     saved_at: datetime
+    """When the step was last saved."""
     until: datetime | None
     """When a sleep ends, or a wait for a signal times out."""
     signal: str | None
@@ -75,6 +77,7 @@ class SignalInfo:
     id: int
     name: str
     sent_at: datetime
+    """When the signal was sent."""
     value: str | None
     """The value as JSON. None unless `values=True`."""
 
@@ -84,7 +87,9 @@ class JobSteps:
     """A job's steps and its first 100 unread signals, each oldest first."""
 
     steps: tuple[StepInfo, ...]
+    """The saved steps."""
     signals: tuple[SignalInfo, ...]
+    """The signals that no wait has taken."""
     parents: tuple[int, ...]
     """The jobs that have this one as a child. Through a key, several can share a child."""
     unfinished: Mapping[str, datetime]

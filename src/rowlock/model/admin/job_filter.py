@@ -30,12 +30,14 @@ class JobFilter(TypedDict, total=False):
     """The name under which the job is stored. With `key`, it matches the job's name and all its aliases."""
     queue: str | None
     priority: int | None
+    """The job's exact priority."""
     key: str | int | UUID | None
     """The job's key. An int or a UUID is used as its string, as in `using`."""
     error_class: str | None
     """The class of the last exception, for example "httpx.ConnectError".
     Here and in `category`, the text "None" matches jobs that have none."""
     category: str | None
+    """The kind of the last failure, an `ErrorCategory` such as "timed_out"."""
     lock: str | None
     """The name of the job's lock, with its arguments filled in, for example "customer:7"."""
     header: str | None

@@ -56,21 +56,27 @@ class ProblemKind(StrEnum):
     RETRYING = "retrying"
     """Jobs wait for another attempt after a failure."""
     PAUSED_QUEUE = "paused_queue"
+    """A queue is paused."""
     BACKLOG = "backlog"
     """A queue's oldest due job has waited too long."""
     BROKEN_SCHEDULE = "broken_schedule"
+    """A schedule can't enqueue its job."""
     LATE_SCHEDULE = "late_schedule"
+    """A schedule's run is overdue, and hasn't been enqueued."""
     SCHEDULE_AHEAD = "schedule_ahead"
     """A schedule enqueues nothing, because the clock was ahead and has been set back."""
     SKIPPING_SCHEDULE = "skipping_schedule"
     """A schedule skips its runs, because the job of an earlier run hasn't ended."""
     PAUSED_SCHEDULE = "paused_schedule"
+    """A schedule is paused."""
     STOPPED_RETENTION = "stopped_retention"
     """Expired rows aren't deleted, because of an error, because other rows keep all of them, or without a worker."""
     UNREAD_SIGNAL = "unread_signal"
     """Jobs have ended without reading signals that were sent to them."""
     BLOCKED = "blocked"
+    """Jobs are blocked, because no program can run them as they are."""
     DEAD = "dead"
+    """Jobs are dead, and wait for a replay or a purge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +84,7 @@ class Problem:
     """Something that is wrong, and what to do about it. It never contains arguments, lock names or error texts."""
 
     kind: ProblemKind
+    """The kind of problem, for programs to compare."""
     summary: str
     """What is wrong, as a headline."""
     advice: str
@@ -95,6 +102,7 @@ class Problem:
     limit: str | None = None
     """The limit's declared name, without a value of `per`."""
     job: str | None = None
+    """The name of the affected job, or None."""
     job_id: int | None = None
     """The id of a job in `database` to inspect for the cause."""
     schemas: tuple[str, ...] = ()

@@ -22,6 +22,14 @@ _ENOUGH_DOUBLINGS = 27
 class Backoff:
     """The wait after a failed or timed-out attempt: `base`, doubled with each attempt, up to `cap`.
 
+    Examples:
+        ```python
+        # Waits 10 s, 20 s, 40 s, and then 1 minute each time.
+        @app.job(max_attempts=10, backoff=Backoff("10s", cap="1m"))
+        def send_receipt(order: int) -> None:
+            send_mail(f"Thank you for order {order}")
+        ```
+
     Args:
         base: The first wait, 1 ms to 24 h: seconds, a timedelta, or a string such as "5m".
         cap: The longest wait, from `base` to 24 h. If not given, every wait is `base`.

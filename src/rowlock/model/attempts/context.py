@@ -74,6 +74,7 @@ class ContextBackend(Generic[X]):
     """The attempt behind a `Context`: in a worker, a handler process, a host's pool or a test."""
 
     stop = Stop()
+    """Whether and why the handler has to stop."""
     has_seen_stop = False
     """Whether the handler has read that it must stop. Its return then doesn't prove that its work is done."""
     transaction: X | None = None
@@ -138,6 +139,7 @@ class Context:
     job: str
     """The job's name as it is declared here. The job may have been enqueued under an alias."""
     key: str | None
+    """The key that the job was enqueued with, or None."""
     attempt: int
     """The number of this execution, 1 for the first. Each saved step sets it back to 1."""
     attempt_id: str
@@ -269,10 +271,19 @@ class Context:
             )
 
     def progress(self, done: int, total: int | None = None, note: str | None = None) -> None:
-        """Report progress: `ctx.progress(3, 10, "page 3")`.
+        """Report progress.
 
         It returns at once, and can be called as often as you like: the worker writes the latest report once a second.
         Read the report from `app.jobs.get(id).progress`. For rows of your own tables, this call does nothing.
+
+        Examples:
+            ```python
+            @app.job
+            def import_catalog(ctx: Context, pages: int) -> None:
+                for page in range(1, pages + 1):
+                    import_page(page)
+                    ctx.progress(page, pages)
+            ```
 
         Args:
             done: How many steps are done, 0 or more.
@@ -287,12 +298,20 @@ class Context:
     # --- steps ----------------------------------------------------------------------------------------------
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a function and save its result: `ctx.step("charge", charge, order)`. Later attempts skip the call.
+        """Call a function and save its result. Later attempts skip the call.
 
         Every attempt runs the handler from the top, so code outside of steps runs again. A crash just before the
         result is saved repeats the call. `max_attempts` and `timeout` count from the last saved step.
 
         If the function raises, the attempt ends, whatever the handler catches, and is retried as usual.
+
+        Examples:
+            ```python
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                payment = ctx.step("charge", charge, order)
+                ctx.step("ship", ship, order, payment)  # its retry skips the charge
+            ```
 
         Args:
             name: The step's name, 1..255 bytes. It must be unique in the job.
@@ -319,6 +338,17 @@ class Context:
 
         The function writes with `ctx.connection` or `ctx.session`. In Django, it runs in `atomic()`.
 
+        Examples:
+            ```python
+            def save(ctx: Context, order: int) -> None:
+                ctx.session.add(Order(id=order))
+
+
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                ctx.transaction("save", save, ctx, order)
+            ```
+
         Args:
             name: As for `step`.
             function: As for `step`. If it raises, its writes are rolled back.
@@ -340,7 +370,16 @@ class Context:
         return self._steps.atransaction(name, function, args, kwargs)
 
     def sleep(self, name: str, until: Duration | datetime) -> None:
-        """Wait without a slot: `ctx.sleep("cool off", "14d")`. The attempt ends, and a later one goes on from here.
+        """Wait without a slot. The attempt ends, and a later one goes on from here.
+
+        Examples:
+            ```python
+            @app.job
+            def trial(ctx: Context, user: int) -> None:
+                ctx.step("welcome", send_mail, "Your trial has begun")
+                ctx.sleep("trial", "14d")
+                ctx.step("goodbye", send_mail, "Your trial has ended")
+            ```
 
         Args:
             name: As for `step`.
@@ -354,6 +393,17 @@ class Context:
 
     def wait_signal(self, name: str, signal: Signal[T], *, timeout: Duration | datetime) -> T:
         """Wait without a slot for a signal from `job.signal`. Signals that came earlier count, the oldest first.
+
+        Examples:
+            ```python
+            approval = Signal[bool]("approval")
+
+
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                if ctx.wait_signal("review", approval, timeout="3d"):
+                    ctx.step("charge", charge, order)
+            ```
 
         Args:
             name: As for `step`.
@@ -378,7 +428,16 @@ class Context:
     @overload
     def child(self, name: str, call: _SyncChild[T]) -> T: ...
     def child(self, name: str, call: ChildCall[Any]) -> Any:
-        """Enqueue a job once, and wait for it without a slot: `ctx.child("label", label.prepare(parcel))`.
+        """Enqueue a job once, and wait for it without a slot.
+
+        Examples:
+            ```python
+            @app.job
+            def send_parcel(ctx: Context, parcel: int) -> None:
+                # The job create_label is declared with keep_result.
+                label = ctx.child("label", create_label.prepare(parcel))
+                ctx.step("notify", send_mail, f"Your tracking number is {label}")
+            ```
 
         Args:
             name: As for `step`.
@@ -448,9 +507,20 @@ class Context:
         return self._steps.atake(name, ChildrenWait(calls, return_exceptions=return_exceptions))
 
     def publish(self, name: str, published: Published[T], value: T) -> None:
-        """Replace a value that others read with `job.published`: `ctx.publish("paid", status, "paid")`.
+        """Replace a value that others read with `job.published`.
 
         This is a step. So later attempts skip it, and readers never get an older value again.
+
+        Examples:
+            ```python
+            status = Published[str]("status")
+
+
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                ctx.step("charge", charge, order)
+                ctx.publish("paid", status, "paid")
+            ```
 
         Args:
             name: As for `step`.
@@ -464,12 +534,21 @@ class Context:
         return self._steps.apublish(name, published, value)
 
     def add_compensation(self, name: str, call: ChildCall[Any]) -> None:
-        """Save a call that undoes the next step: `ctx.add_compensation("refund", refund.prepare(order))`.
+        """Save a call that undoes the next step.
 
         If the job is cancelled, misses its deadline, raises `Dead` or doesn't catch a `SignalTimeout`, its
         compensations run as children, newest first. The step may not have begun by then, so the call must work when
         there is nothing to undo. After any other failure, the job waits for a person.
         This is the saga pattern (Garcia-Molina and Salem, 1987).
+
+        Examples:
+            ```python
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                ctx.add_compensation("refund", refund.prepare(order))
+                payment = ctx.step("charge", charge, order)
+                ctx.step("ship", ship, order, payment)
+            ```
 
         Args:
             name: The compensation's name, 1..255 bytes. It must be unique among the job's compensations. They outlast
@@ -501,6 +580,16 @@ class Context:
         If a cancel has been committed, the job stops here and compensates. Otherwise this drops all compensations.
         Until the run ends, a cancel then needs `force`, and after any final failure the job waits for a person.
         A second call changes nothing. In a child, or if a compensation follows, the job is dead with a `StepError`.
+
+        Examples:
+            ```python
+            @app.job
+            def buy(ctx: Context, order: int) -> None:
+                ctx.add_compensation("refund", refund.prepare(order))
+                payment = ctx.step("charge", charge, order)
+                ctx.point_of_no_return()
+                ctx.step("ship", ship, order, payment)
+            ```
         """
         self._steps.take(POINT, PointOfNoReturn())
 
@@ -576,7 +665,15 @@ class Context:
 
     @property
     def session(self) -> Session:
-        """The one ORM session of the attempt's transaction, for a sync handler. See `connection`."""
+        """The one ORM session of the attempt's transaction, for a sync handler. See `connection`.
+
+        Examples:
+            ```python
+            @app.job(transactional=True)
+            def import_order(ctx: Context, order: int) -> None:
+                ctx.session.add(Order(id=order))  # commits with the job's success
+            ```
+        """
         return self._require_transaction("ctx.session").session("ctx.session")
 
     @property

@@ -100,6 +100,15 @@ class Retry(Outcome):
     `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. `run_at` is an aware datetime up to the
     end of 9999, and one in the past means now. Pass at most one of them. An invalid value raises `ArgumentError`, which
     fails the attempt.
+
+    Examples:
+        ```python
+        @app.job(max_attempts=5)
+        def send_receipt(order: int) -> None:
+            response = post_receipt(order)
+            if response.status_code == 503:
+                raise Retry(delay="1m")
+        ```
     """
 
     delay: timedelta | None
@@ -118,6 +127,15 @@ class Snooze(Outcome):
 
     `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. An invalid value raises `ArgumentError`,
     which fails the attempt.
+
+    Examples:
+        ```python
+        @app.job
+        def send_receipt(order: int) -> None:
+            if not is_paid(order):
+                raise Snooze("10m")
+            send_mail(f"Thank you for order {order}")
+        ```
     """
 
     delay: timedelta
@@ -149,6 +167,15 @@ class Dead(Outcome):
 
     `reason` is stored and shown to operators, like the text of a `SafeError`: at most 500 characters, with NUL and
     surrogates escaped. Raises `ArgumentError` if it isn't a str.
+
+    Examples:
+        ```python
+        @app.job
+        def send_receipt(order: int) -> None:
+            if not has_address(order):
+                raise Dead("The customer has no email address")
+            send_mail(f"Thank you for order {order}")
+        ```
     """
 
     reason: str
@@ -166,6 +193,7 @@ class Lost(Dead):
     def __init__(self, reason: str, *, timed_out: bool = False) -> None:
         super().__init__(reason)
         self.category = "timed_out" if timed_out else "attempts_exhausted"
+        """The `ErrorCategory` that the job gets."""
 
 
 AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead

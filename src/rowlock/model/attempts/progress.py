@@ -17,6 +17,7 @@ class Progress:
     done: int
     total: int | None = None
     note: str | None = None
+    """The status text from `ctx.progress`, or None."""
     updated_at: datetime | None = None
     """When the progress was stored, in UTC."""
 

@@ -42,11 +42,17 @@ class State(StrEnum):
     """The states of a job."""
 
     PENDING = "pending"
+    """The job waits for its time, or for a free worker."""
     RUNNING = "running"
+    """A worker has claimed the job."""
     SUCCEEDED = "succeeded"
+    """The job is done."""
     DEAD = "dead"
+    """The job has failed, and isn't tried again unless you replay it."""
     BLOCKED = "blocked"
+    """The job is set aside, because no program can run it as it is."""
     CANCELLED = "cancelled"
+    """The job was cancelled, or has expired."""
 
 
 class Hold(StrEnum):
@@ -92,21 +98,31 @@ class ErrorCategory(StrEnum):
     """Why a job failed, or is dead, blocked or cancelled."""
 
     FAILED = "failed"
+    """The handler raised an exception."""
     TIMED_OUT = "timed_out"
+    """The attempt took longer than its `timeout`."""
     RETRIED = "retried"
     """An attempt failed, and another job repeats its work, as for Celery's `retry`. Both jobs have this category."""
     ATTEMPTS_EXHAUSTED = "attempts_exhausted"
+    """The last attempt crashed with its worker, or asked for `Retry`."""
     ABANDONED = "abandoned"
     """The worker has given up waiting for a saga's handler, which may still be running."""
     CANCELLED = "cancelled"
+    """Somebody cancelled the job."""
     EXPIRED = "expired"
+    """The job was still pending at its expiry time."""
     MISSED_DEADLINE = "missed_deadline"
     """The job had begun, and hadn't ended by the time of its `ctx.cancel_after`."""
     REJECTED = "rejected"
+    """The handler gave up with `Dead`, or a Celery task raised `Reject`."""
     UNKNOWN_JOB = "unknown_job"
+    """No program has a job of this name."""
     SCHEMA_MISMATCH = "schema_mismatch"
+    """The job's signature has changed, and doesn't accept the stored arguments."""
     CORRUPT_PAYLOAD = "corrupt_payload"
+    """The stored payload isn't valid JSON, or doesn't fit the signature that it was enqueued with."""
     INVALID_POLICY = "invalid_policy"
+    """The stored attempts or timeout aren't allowed any more."""
 
 
 DECISIONS = frozenset({ErrorCategory.CANCELLED, ErrorCategory.MISSED_DEADLINE, ErrorCategory.REJECTED})

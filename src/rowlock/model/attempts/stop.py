@@ -10,9 +10,13 @@ class StopReason(StrEnum):
     """Why a handler has to stop."""
 
     SHUTDOWN = "shutdown"
+    """The worker is shutting down, and its grace period is over."""
     CANCELLED = "cancelled"
+    """The job was cancelled."""
     LOST = "lost"
+    """The attempt no longer owns the job, so another worker may run it."""
     TIMEOUT = "timeout"
+    """The attempt has reached its timeout."""
 
 
 class CancelKind(StrEnum):

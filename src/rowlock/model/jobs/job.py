@@ -144,6 +144,7 @@ class Call(msgspec.Struct, Generic[H], frozen=True, gc=False):
     """
 
     job: Job[Any, H]
+    """The job to run."""
     _request: EnqueueRequest
     _call_options: CallOptions
     _placeholder: LateArgument | None = None
@@ -172,6 +173,15 @@ class ConfiguredJob(Generic[P, H]):
         **options: Unpack[EnqueueOptions],
     ) -> ConfiguredJob[P, H]:
         """Return this job with options for the enqueue: `send_invoice.using(session, delay="5m").enqueue(7)`.
+
+        Examples:
+            ```python
+            remind.using(delay="14d").enqueue(7)
+
+            unique = send_invoice.using(key="order:7")
+            unique.enqueue(7).created  # => True
+            unique.enqueue(7).created  # => False
+            ```
 
         Args:
             connection: A SQLAlchemy Session, scoped_session or Connection; for `aenqueue` their async forms. Or a
@@ -206,6 +216,12 @@ class ConfiguredJob(Generic[P, H]):
     def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call[H]:
         """Validate and encode a call without writing it.
 
+        Examples:
+            ```python
+            calls = [report.prepare(region, pdf=True) for region in ("eu", "us")]
+            app.enqueue_many(calls)
+            ```
+
         Args:
             *args: The function's positional arguments, without its Context.
             **kwargs: The function's keyword arguments.
@@ -222,6 +238,20 @@ class ConfiguredJob(Generic[P, H]):
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """Store a call of the function, for a worker to run. Options go to `using`.
+
+        The job joins the transaction of the connection that you pass to `using`, so a rollback discards it. Without
+        one, it joins that of `app.bind`, or else of the running transactional job, or else Django's. If there is none,
+        it commits at once. An open SQLAlchemy session is joined only if you pass or bind it.
+
+        Examples:
+            ```python
+            send_invoice.enqueue(7)  # commits at once
+
+            with Session(engine) as session:
+                session.add(Order(id=8))
+                send_invoice.using(session).enqueue(8)
+                session.commit()  # saves the order and the job
+            ```
 
         Args:
             *args: The function's positional arguments, without its Context.
@@ -245,7 +275,16 @@ class ConfiguredJob(Generic[P, H]):
         return self._app().enqueue_many([CallBuilder(self._job, self._call_options).build(args, kwargs)])[0]
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
-        """`enqueue` for async code, with the same arguments, result and errors."""
+        """`enqueue` for async code, with the same arguments, result and errors.
+
+        Examples:
+            ```python
+            async with AsyncSession(async_engine) as session:
+                session.add(Order(id=7))
+                await send_invoice.using(session).aenqueue(7)
+                await session.commit()  # saves the order and the job
+            ```
+        """
         return (await self._app().aenqueue_many([CallBuilder(self._job, self._call_options).build(args, kwargs)]))[0]
 
     @overload
@@ -275,6 +314,12 @@ class ConfiguredJob(Generic[P, H]):
         **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]:
         """Store many calls of this job, all or none, with one statement for up to 1,000.
+
+        Examples:
+            ```python
+            jobs = send_invoice.enqueue_many([7, 8, 9], delay="5m")
+            [job.created for job in jobs]  # => [True, True, True]
+            ```
 
         Args:
             items: The first argument of each call, or calls from `prepare`, whose own options win over those of
@@ -323,10 +368,18 @@ class ConfiguredJob(Generic[P, H]):
         )
 
     def signal(self, signal: Signal[In], value: In, *, id: int | EllipsisType = ..., dedupe: str | None = None) -> int:
-        """Send a value to a job that waits for it: `fulfil.using(session, key="order:7").signal(approval, True)`.
+        """Send a value to a job that waits for it.
 
         The signal joins the transaction that an enqueue would join. It is kept until a `ctx.wait_signal` takes it, so
         it can come before the wait. If the job ends without taking it, a worker logs that, and `app.status()` shows it.
+
+        Examples:
+            ```python
+            approval = Signal[bool]("approval")
+            fulfil.using(key="order:7").enqueue(7)
+            # Later, when somebody has decided:
+            fulfil.using(key="order:7").signal(approval, True)
+            ```
 
         Args:
             signal: The kind of signal.
@@ -356,9 +409,17 @@ class ConfiguredJob(Generic[P, H]):
     def published(
         self, published: Published[Out], *, id: int | None = None, until: Until[Out] = None, timeout: Duration = 0
     ) -> Out | None:
-        """Return the latest value from a job's `ctx.publish`: `checkout.using(key="cart:7").published(status)`.
+        """Return the latest value from a job's `ctx.publish`.
 
         It reads on Rowlock's own connection, so commit the job's enqueue first.
+
+        Examples:
+            ```python
+            status = Published[str]("status")
+            job = checkout.enqueue(7)  # calls ctx.publish("paid", status, "paid")
+            app.run_burst()
+            checkout.published(status, id=job.id)  # => "paid"
+            ```
 
         Args:
             published: Which of the job's values to read.
@@ -517,22 +578,35 @@ class Job(ConfiguredJob[P, H]):
         )
         self.__name__: str = name.rpartition(".")[2]
         self.name = name
+        """The name under which its calls are stored. By default the module and the qualified name of the function."""
         self.database: str = policy.database
         self.queue: str = policy.queue
         self.priority: int = policy.priority
+        """The default priority of its calls, 0..32,767. Smaller runs first."""
         self.soft_timeout: timedelta | None = policy.soft_timeout
+        """The time after which a handler in a process gets `SoftTimeout`, or None."""
         self.retry_on = policy.retry_on
+        """The exceptions after which the job is retried. None means all."""
         self.count_interruptions: bool = policy.count_interruptions
+        """Whether an attempt counts if a shutdown or an outage interrupts it."""
         self.drop_arguments: bool = policy.drop_arguments
+        """Whether the stored arguments are erased when the job succeeds."""
         self.backoff: Backoff | None = policy.backoff
+        """The wait after a failed attempt. None if the settings decide."""
         self.lease: timedelta | None = policy.lease
+        """The lease duration. None if the settings decide."""
         self.overrun: timedelta | None = policy.overrun
+        """The handler's grace period after its timeout. None if the settings decide."""
         self.transactional: bool = policy.transactional
+        """Whether the handler's writes commit together with the job's success."""
         self.executor: Literal["thread", "process"] = "process" if policy.in_process else "thread"
         """Where a sync handler runs. An async one always runs on the event loop."""
         self.dedupe_for: timedelta = policy.dedupe_for
+        """How long after its creation a succeeded job still prevents duplicates of its key."""
         self.expires: timedelta | None = policy.expires
+        """How long after the enqueue, or the scheduled time, an attempt may start. None means forever."""
         self.aliases: tuple[str, ...] = policy.aliases
+        """The job's earlier names."""
         self.ordered: bool = policy.ordered
         """Whether the jobs with one lock run in the order of their enqueues."""
         self.limit: str | None = policy.limit
@@ -598,6 +672,13 @@ class Job(ConfiguredJob[P, H]):
     def result(self, id: int) -> Any:
         """Return the result of an enqueued job, without waiting.
 
+        Examples:
+            ```python
+            job = add.enqueue(2, 3)  # declared with keep_result="1h"
+            app.run_burst()
+            add.result(job.id)  # => 5
+            ```
+
         Args:
             id: The job's id, as in `Enqueued`.
 
@@ -620,6 +701,13 @@ class Job(ConfiguredJob[P, H]):
     def wait_result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
     def wait_result(self, id: int, *, timeout: Duration) -> Any:
         """Wait until an enqueued job has ended, and return its result. Commit the enqueue first.
+
+        Examples:
+            ```python
+            job = add.enqueue(2, 3)  # declared with keep_result="1h"
+            with app.worker_thread():  # or `rowlock run`, in another process
+                add.wait_result(job.id, timeout="1m")  # => 5
+            ```
 
         Args:
             id: The job's id, as in `Enqueued`.

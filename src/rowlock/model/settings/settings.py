@@ -138,12 +138,19 @@ class _Sections(msgspec.Struct, frozen=True, kw_only=True):
     """The keys at the top of a settings file."""
 
     database: Mapping[Annotated[str, Meta(max_length=128)], DatabaseSettings] = {}
+    """The settings `database.<name>.*`, by the database's name."""
     runtime: RuntimeSettings = RuntimeSettings()
+    """The settings `runtime.*`, such as the mode and the deadline of a shutdown."""
     http: HttpSettings = HttpSettings()
+    """The settings `http.*`, for the web application that `rowlock run` serves."""
     health: HealthSettings = HealthSettings()
+    """The settings `health.*`, for the health endpoint."""
     web: WebSettings = WebSettings()
+    """The settings `web.*`, for the dashboard."""
     job: JobSettings = JobSettings()
+    """The settings `job.*`, such as slots, polling, leases and retries."""
     retention: RetentionSettings = RetentionSettings()
+    """The settings `retention.*`, which override how long rows are kept."""
 
 
 class Settings(_Sections, frozen=True, kw_only=True):

@@ -34,17 +34,25 @@ class Action(StrEnum):
     ENQUEUE = "enqueue"
     """Enqueue a job with `rowlock jobs enqueue`."""
     REPLAY = "replay"
+    """Make dead, blocked or cancelled jobs pending again."""
     PURGE = "purge"
+    """Delete dead or blocked jobs."""
     CANCEL = "cancel"
+    """Cancel jobs."""
     RUN_NOW = "run_now"
+    """Make scheduled or retrying jobs due now."""
     RERUN = "rerun"
+    """Run succeeded jobs again, as new jobs."""
     UPDATE = "update"
     """Change a pending job's time or priority."""
     SIGNAL = "signal"
     """Send a signal to a job."""
     DISCARD_SIGNAL = "discard_signal"
+    """Delete a signal that its job hasn't read."""
     PAUSE = "pause"
+    """Pause a queue or a schedule."""
     RESUME = "resume"
+    """Resume a queue or a schedule."""
     ACCEPT = "accept"
     """Accept a schedule's changed cron expression."""
     DELETE = "delete"
@@ -68,9 +76,12 @@ class AuditEntry:
 
     id: int
     at: datetime
+    """When the action was taken."""
     action: str
+    """What was done, an `Action`."""
     detail: Mapping[str, Any]
     count: int
+    """The number of changed jobs, queues or schedules."""
     by: str | None
 
 
@@ -79,6 +90,7 @@ class AuditPage:
     """A page of actions, newest first. `next` is the `after` of the next page, or None on the last one."""
 
     items: list[AuditEntry]
+    """The entries of this page."""
     next: int | None
 
 

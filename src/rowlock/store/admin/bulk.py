@@ -55,6 +55,7 @@ class BulkResult:
     """
 
     count: int
+    """The number of changed jobs."""
     conflicts: int
     unknown: int = 0
     ids: tuple[int, ...] = field(default=(), compare=False, repr=False)

@@ -57,7 +57,9 @@ class Count:
 
     queue: str
     state: State | Ending
+    """The state of these jobs."""
     count: int
+    """The number of jobs. For pending ones, the sum of `due`, `retrying`, `waiting` and `scheduled`."""
     scheduled: int
     """The number of pending jobs whose first attempt isn't due yet."""
     estimated: bool = False

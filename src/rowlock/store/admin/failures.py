@@ -20,15 +20,19 @@ class FailureSummary:
     """Jobs of one name and state that failed with the same error. Times are aware and in UTC."""
 
     job: str
+    """The name of the jobs."""
     state: State
     """Dead, blocked, or pending for retrying jobs."""
     category: str | None
+    """The kind of failure, an `ErrorCategory`, or None."""
     error_class: str | None
     """The exception's class, or None if there was no exception."""
     count: int
+    """The number of jobs in this group."""
     first: datetime | None
+    """When the group's first job finished. For retrying jobs, the earliest start of a last attempt."""
     last: datetime | None
-    """When the group's first and last job finished. For retrying jobs, when their last attempt started."""
+    """When the group's last job finished. For retrying jobs, the latest start of an attempt."""
     latest: JobRecord
     """The newest job of the group."""
     compensated: int

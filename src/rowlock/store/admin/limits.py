@@ -33,6 +33,7 @@ class LimitInfo:
     rate: int | None
     """The maximum number of job starts per `every`, or None."""
     every: timedelta | None
+    """The window of `rate`, or None."""
     is_set: bool
     """Whether an operator has overridden a value. An override applies until it is reset."""
     running: int

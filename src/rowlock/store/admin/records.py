@@ -54,27 +54,42 @@ class JobRecord:
 
     id: int
     job: str
+    """The job's name."""
     fingerprint: str
+    """The hash of the signature that the job was enqueued with."""
     key: str | None
+    """The key that no other active job of this name can have, or None."""
     queue: str
     priority: int
+    """The job's place among the due jobs. Smaller runs first."""
     state: State
+    """The job's state when it was read."""
     run_at: datetime | None
     """When the job is or was due. None while it waits for its children or its compensations."""
     attempt: int
+    """How many attempts count towards `max_attempts` so far, 0 before the first."""
     max_attempts: int
+    """How many attempts the job may use."""
     timeout: timedelta
+    """The time limit of each attempt."""
     headers: str | None
+    """The job's headers as the text of a JSON object, or None."""
     lease_expires_at: datetime | None
+    """When the running attempt's lease ends, unless its worker renews it."""
     worker: str | None
     """The name of the worker that runs the job, or ran its last attempt."""
     category: str | None
     """The kind of its last failure, an `ErrorCategory`."""
     error_class: str | None
+    """The exception class of the last failure, or None."""
     error_summary: str | None
+    """The short text of the last failure, such as the reason of `Dead`, or None."""
     created_at: datetime
+    """When the job was enqueued."""
     claimed_at: datetime | None
+    """When its latest attempt was claimed, or None."""
     finished_at: datetime | None
+    """When it reached its final state, or None."""
     lock_name: str | None = None
     """The job's lock. Jobs with the same lock run one at a time."""
     limit_name: str | None = None
@@ -116,6 +131,7 @@ class Page:
     """A page of jobs, newest first. `next` is the `after` of the next page, or None on the last one."""
 
     items: list[JobRecord]
+    """The jobs of this page."""
     next: int | None
     searched_to: datetime | None = None
     """If the timeout cut this page short, the creation time of the oldest job that was checked. Otherwise None."""

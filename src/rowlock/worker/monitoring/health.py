@@ -48,8 +48,11 @@ class HealthReport(TypedDict):
     """The result of `app.health()`."""
 
     status: HealthStatus
+    """One of starting, ok, failing, draining and stopped."""
     loops: dict[str, LoopReport]
+    """The worker's background loops, by name."""
     counters: CountersReport
+    """The totals `claimed` and `lost`, and `settled` by outcome."""
 
 
 class LoopHeartbeat:

@@ -27,6 +27,7 @@ class Bucket(NamedTuple):
 
     le: float
     total: int
+    """The number of observations, including those of the smaller buckets."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,7 @@ class Sample:
     """One value of a metric. For a histogram, `value` is the number of observations."""
 
     labels: Mapping[str, str]
+    """The value of each label, by its name."""
     value: float
     sum: float = 0.0
     """For a histogram: the total of the observations, in seconds."""
@@ -47,9 +49,12 @@ class Metric:
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
+    """The Prometheus type."""
     help: str
+    """A description of what it measures."""
     labels: tuple[str, ...]
     samples: tuple[Sample, ...]
+    """One sample for each combination of label values."""
 
     def value(self, **labels: str) -> float:
         """Return the sum of the samples with these `labels`, 0 if there are none."""

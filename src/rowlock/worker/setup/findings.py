@@ -14,9 +14,13 @@ class Finding(NamedTuple):
     """A problem that `rowlock check` reports: its file, line, short code and message."""
 
     file: str
+    """The path of the file to change."""
     line: int
+    """The line in that file, counted from 1."""
     code: str
+    """The kind of problem, such as "queue" or "settings"."""
     message: str
+    """What is wrong, in sentences."""
 
     def __str__(self) -> str:
         return f"{self.file}:{self.line}: {self.code} {self.message}"

@@ -92,22 +92,35 @@ class Subscription(Generic[H]):
     """
 
     table: QueueTable
+    """The description of the table whose rows it takes."""
     handler: H
     """The plain function, for unit tests."""
     name: str
     """The subscription's name in logs, metrics, health reports and `--queue`: `table` or `table/group`."""
     group: object | None
+    """The group whose rows it takes. None for all rows except dead letters."""
     workers: int | None
+    """The concurrency per process. None if the settings decide."""
     batch_size: int | None
+    """The maximum number of rows for one call of the handler. None if it takes single rows."""
     max_attempts: int | None
+    """The maximum number of attempts per row. None if a row is retried forever."""
     dead_letter: DeadLetter | None
+    """The `group` or the `table` to which dead rows go, or None."""
     timeout: timedelta
+    """The time limit per attempt."""
     backoff: Backoff | None
+    """How long a row waits after a failed attempt. None if the settings decide."""
     poll: timedelta | None
+    """The poll interval. None if the settings decide."""
     on_decode_error: OnDecodeError
+    """What happens to rows that can't be decoded: "dead_letter" or "retry"."""
     transactional: bool
+    """Whether the handler's writes commit together with the row's settlement."""
     fifo: bool
+    """Whether the rows of a group run one at a time, in order."""
     overrun: timedelta | None
+    """How long to wait for a handler after its timeout. None if the settings decide."""
     database: str
     _definition: SubscriptionDefinition
     _around_insert: AroundInsert
