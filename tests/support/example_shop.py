@@ -49,7 +49,7 @@ def has_address(order: int) -> bool:
 
 
 def post_receipt(order: int) -> SimpleNamespace:
-    return SimpleNamespace(status_code=503 if order == BAD_ID else 200)
+    return SimpleNamespace(status_code=503 if order == BAD_ID else 200, raise_for_status=lambda: None)
 
 
 def current_user(request: Request) -> SimpleNamespace:

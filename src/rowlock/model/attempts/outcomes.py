@@ -108,11 +108,14 @@ class Retry(Outcome):
             response = post_receipt(order)
             if response.status_code == 503:
                 raise Retry(delay="1m")
+            response.raise_for_status()
         ```
     """
 
     delay: timedelta | None
+    """The wait before the next attempt, or None."""
     run_at: datetime | None
+    """The time of the next attempt, or None."""
 
     def __init__(self, delay: Duration | None = None, *, run_at: datetime | None = None) -> None:
         super().__init__()
@@ -139,6 +142,7 @@ class Snooze(Outcome):
     """
 
     delay: timedelta
+    """The wait before the job runs again."""
 
     def __init__(self, delay: Duration) -> None:
         self.delay = _delay(delay, "Snooze: delay")
@@ -179,6 +183,7 @@ class Dead(Outcome):
     """
 
     reason: str
+    """The text that operators see."""
 
     def __init__(self, reason: str) -> None:
         if not isinstance(reason, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped

@@ -42,8 +42,11 @@ class Enqueued(msgspec.Struct, frozen=True, gc=False):
     """
 
     id: int
+    """The job's id, for `app.jobs.get`, `app.jobs.cancel` and `job.result`."""
     created: bool
+    """False if a job with the same key existed, so that this call created none."""
     state: State
+    """The job's state at the time of the call."""
 
 
 NOTES_QUEUE = "rowlock.notes"
