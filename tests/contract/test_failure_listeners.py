@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import logging
 import threading
@@ -30,12 +29,17 @@ def mail_server() -> Iterator[threading.Event]:
     answers.set()
 
 
+class Declined(Exception):
+    def __init__(self, order: int, why: str) -> None:
+        super().__init__(f"order {order}: {why}")
+
+
 def errors(caplog: pytest.LogCaptureFixture, word: str) -> list[logging.LogRecord]:
     return [each for each in caplog.records if each.levelno >= logging.ERROR and word in each.getMessage()]
 
 
 async def test_a_listener_that_hangs_delays_no_job_and_no_other_listener(
-    app_factory: Factory, database: Database, mail_server: threading.Event
+    app_factory: Factory, database: Database, mail_server: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: H2
     live = Live(app_factory, database)
@@ -53,7 +57,8 @@ async def test_a_listener_that_hangs_delays_no_job_and_no_other_listener(
         await wait_until_async(lambda: len(reported) == 2)
         assert (await live.ended(job.enqueue(False))).state == "succeeded"
         assert mailed == []
-        asyncio.get_running_loop().call_soon(mail_server.set)
+        wait = failure_listeners.FailureListeners.wait
+        monkeypatch.setattr(failure_listeners.FailureListeners, "wait", lambda *args: mail_server.set() or wait(*args))
     assert mailed == dead  # the shutdown has waited for both
 
 
@@ -77,7 +82,7 @@ async def test_a_listener_that_hangs_keeps_few_events_and_tracebacks(
     async def thumbnail(number: int) -> None:
         image = threading.Event()  # stands for 20 MB of pixels
         images.add(image)
-        raise ConnectionError(number)
+        raise Declined(number, "no funds")
 
     async with live.worker():
         for number in range(8):
@@ -88,7 +93,7 @@ async def test_a_listener_that_hangs_keeps_few_events_and_tracebacks(
         gc.collect()
         assert len(images) == 2
         mail_server.set()
-    assert texts == ["0", "1", "2", "3", "4"]
+    assert texts == [f"order {number}: no funds" for number in range(5)]
     assert len(errors(caplog, "missed 3 events")) == 1
 
 

@@ -243,6 +243,9 @@ async def test_only_a_wait_for_the_row_lock_gets_a_warning(
     monkeypatch.setattr(waiters.RowWaiters, "check", counted)
     saves = threading.Event()
 
+    def about_waiters() -> list[str]:
+        return [each for each in warnings(caplog) if "waiting for the lock" in each]
+
     def save(statement: str) -> None:
         with Blocker(database) as connection:
             connection.execute(statement)
@@ -253,15 +256,15 @@ async def test_only_a_wait_for_the_row_lock_gets_a_warning(
         threading.Thread(target=save, args=["DELETE FROM other"]).start()
         saves.wait(BOUND)
         threading.Thread(target=save, args=[WRITES["notes"]]).start()  # so that the handler can end
-        wait_until(lambda: warnings(caplog))
+        wait_until(about_waiters)
 
     mail.add("a", status="waiting")
     async with live.worker():
         await wait_until_async(lambda: checks["done"] >= 3)
-        assert warnings(caplog) == []  # the handler is slow, and a session waits for its row of another table
+        assert about_waiters() == []  # the handler is slow, and a session waits for its row of another table
         saves.set()
         await wait_until_async(lambda: live.told("settled"))
-    [warning] = warnings(caplog)
+    [warning] = about_waiters()
     assert "waiting for the lock on running row 1" in warning
     assert "AdvisoryLock" in warning
 

@@ -110,6 +110,8 @@ class TaskRunner:
 
     def on_event(self, event: Event) -> None:
         """Queue `task_finished` if a task has succeeded or was cancelled. This runs on the worker's event loop."""
+        if event.is_row:  # a task can have the same id
+            return
         result = self._running.pop(event.id, None)
         has_ended = event.state in (State.SUCCEEDED, State.CANCELLED)
         if has_ended and (result is not None or self._app.find_task(event.job or "")):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import copy
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -149,7 +148,13 @@ class _Lane:
 
 def _without_traceback(event: Event) -> Event:
     """Return the event with a copy of its error, which has neither a traceback nor a cause."""
+    if event.error is None:
+        return event
+    kind = type(event.error)
     try:
-        return replace(event, error=copy.copy(event.error))
-    except Exception:  # noqa: BLE001 - a copy calls the constructor of the user's exception
-        return replace(event, error=None)
+        # Skip the constructor, which often takes other arguments than it stores.
+        error = kind.__new__(kind, *event.error.args)
+        vars(error).update(vars(event.error))
+    except Exception:  # noqa: BLE001 - the user's class can raise anything
+        error = None
+    return replace(event, error=error)

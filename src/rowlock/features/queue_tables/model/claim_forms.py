@@ -16,7 +16,9 @@ from rowlock.model.helpers.validation import check_span, check_text, short_repr
 from rowlock.model.jobs.job_options import LEASE_MAX, LEASE_MIN
 
 TEMPLATE_BYTES = 1024
-OWN_LOCK_ADVICE = "Use claim=AdvisoryLock(…), or write through ctx.connection with transactional=True."
+OWN_LOCK_ADVICE = (
+    "Use claim=AdvisoryLock(…). Outside of Django, you can also write through ctx.connection with transactional=True."
+)
 """The cure for a handler that waits for its own `RowLock`."""
 DEFAULT_LEASE = timedelta(seconds=30)
 
