@@ -163,6 +163,7 @@ async def test_a_hung_thread_is_reported_for_as_long_as_it_lives(
 
 
 def call_the_carrier(until: Callable[[], object]) -> None:
+    time_out()
     wait_until(until)
 
 
@@ -182,11 +183,11 @@ async def test_a_timeout_says_where_the_job_was(
     let_go = Signals()["let go"]
 
     def ship(ctx: Context) -> None:
-        call_the_carrier(lambda: (time_out(), let_go.is_set() or (kind == "stops" and ctx.stopping))[-1])
+        call_the_carrier(lambda: let_go.is_set or (kind == "stops" and ctx.stopping))
 
     async def aship() -> None:
         time_out()
-        await ignore_the_cancellation(let_go.is_set)
+        await ignore_the_cancellation(lambda: let_go.is_set)
 
     declare = live.jobs.job(name="ship", max_attempts=1, timeout=30, overrun=60 if kind == "stops" else 0.05)
     job = declare(aship if kind == "async" else ship)

@@ -136,7 +136,7 @@ def run(
         if reload or mode in {"api", "all"}:
             raise CommandError("--burst only runs jobs and then exits. Don't combine it with --reload or --mode.")
         mode = "worker"
-    if reload or processes is not None or max_jobs is not None or max_memory is not None:
+    if any([processes, max_jobs, max_memory, reload]):
         if not has_fork():
             raise CommandError(
                 "--processes, --max-jobs, --max-memory and --reload need POSIX processes, which Windows doesn't "

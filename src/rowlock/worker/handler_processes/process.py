@@ -181,9 +181,8 @@ class HandlerProcess:
                         attempt.attach(attachment)
                     case Fact() as fact if attempt is not None:
                         attempt.report(fact)
-                    case Position() as position if attempt is not None and attempt.stop.reason is StopReason.TIMEOUT:
-                        attempt.timeout_error = position.add_to(timeout_error(attempt.record, None, killed=True))
-                        self._threads.call(self._has_position.set)
+                    case Position() as position if attempt is not None:
+                        self._note_position(attempt, position)
                     case Logged() as logged:
                         logged.write()
                     case _:
@@ -197,6 +196,11 @@ class HandlerProcess:
                 raise NotReceivedError from None
             how = f"it {describe_exit(self._process.wait())}"
             raise HandlerKilled(f"the handler's process is gone: {self._why or how}") from None
+
+    def _note_position(self, attempt: Attempt, position: Position) -> None:
+        if attempt.stop.reason is StopReason.TIMEOUT:  # otherwise it is about an earlier handler, which ended in time
+            attempt.timeout_error = position.add_to(timeout_error(attempt.record, None, killed=True))
+            self._threads.call(self._has_position.set)
 
     def _send_stop(self, reason: StopReason | None) -> None:
         """Send a stop request, from any thread. If a call is being sent, the sending thread forwards it afterwards."""
