@@ -280,6 +280,24 @@ def test_a_shared_child_runs_while_one_parent_wants_it(orders: Orders, cancelled
     assert orders.shipments() == [("cancelled", 0) if len(cancelled) == 2 else ("succeeded", 1)]
 
 
+def test_a_shared_child_that_succeeds_during_the_check_is_adopted(
+    orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U11
+    orders.place(key="parcel")
+    find = orphans.find
+
+    def succeed_first(conn: sa.Connection, db: Any, ids: Any, ignored_batch: int | None = None) -> Any:
+        if ignored_batch is not None and ids:  # as if a worker had just settled it
+            conn.exec_driver_sql(
+                "UPDATE rowlock_job SET state = 'succeeded', finished_at = created_at WHERE job = 'ship'"
+            )
+        return find(conn, db, ids, ignored_batch)
+
+    monkeypatch.setattr(orphans, "find", succeed_first)
+    orders.place(key="parcel")
+    assert orders.shipments() == [("succeeded", 0)]
+
+
 def test_a_child_runs_while_a_batch_with_a_callback_wants_it(orders: Orders) -> None:  # contract: U11
     id = orders.place(key="k")
     with orders.t.app.batch(orders.day.prepare(1)) as batch:

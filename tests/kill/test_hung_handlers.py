@@ -14,8 +14,9 @@ import psutil
 import pytest
 import sqlalchemy as sa
 
-from support.kill import is_gone
+from support.kill import is_gone, only_in_workers
 from support.kill_tables import FAST, TABLES, Rows
+from support.shop import only_logic
 from support.story import Table, logged, mostly_slow, wait_logged
 from support.waiting import wait_until
 
@@ -106,6 +107,47 @@ def test_a_neighbour_with_one_attempt_survives_a_queue_full_of_hung_jobs(kill_ki
     table.wait(have_ended, PATIENCE, kit.story)
     assert [(row.state, row.attempt) for row in table.rows()] == [("succeeded", 1), *[("succeeded", 2)] * 4]
     assert supervisor.running
+
+
+# contract: R3, K1
+@only_logic
+def test_other_queues_go_on_while_no_further_process_may_start(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(SOURCE, job=FAST, runtime={"mode": "worker", "shutdown_ms": 500})
+    supervisor = kit.start(SUPERVISED)
+    for number in range(1, 4):
+        wait_until(lambda: len(kit.module.app.workers.list()) == number, PATIENCE, kit.story)  # noqa: B023
+        time.sleep(2)  # the process before it has stopped claiming
+        kit.module.export.enqueue()
+        kit.wait_for("exports", number, timeout=PATIENCE)
+        kit.module.ship.enqueue()
+        wait_until(lambda: len(logged([supervisor], "INFO", "replacing")) == number, PATIENCE, kit.story)  # noqa: B023
+    time.sleep(3)  # longer than a shutdown
+    id_ = kit.module.convert.using(timeout=60).enqueue(0).id
+    wait_until(lambda: kit.module.app.jobs.get(id_).state == "succeeded", 30, kit.story)
+    assert len(psutil.Process(supervisor.pid).children()) == 3
+    kit.release("exports")
+
+
+# contract: R3, K1, F1
+@only_logic
+def test_a_cleanup_that_waits_for_the_hung_thread_does_not_free_its_lock(kill_kit: Any, engine: sa.Engine) -> None:
+    blocks_the_exit = """
+from rowlock.worker import worker
+from rowlock.worker.setup.lifespan import Lifespan
+import time
+
+async def wait_for_the_thread(self) -> None:
+    time.sleep(600)
+
+worker.EXIT_S, Lifespan.stop = 8.0, wait_for_the_thread
+"""
+    kit = kill_kit(SOURCE + only_in_workers(blocks_the_exit), job=FAST, runtime={"mode": "worker", "shutdown_ms": 500})
+    kit.module.convert.enqueue(600)
+    kit.module.convert.using(timeout=60).enqueue(0)
+    table = Table(engine)
+    kit.start(SUPERVISED)
+    table.wait(have_ended, PATIENCE, kit.story)
+    assert [(row.state, row.error_category) for row in table.rows()] == [("dead", "timed_out"), ("succeeded", None)]
 
 
 # contract: R3, K1

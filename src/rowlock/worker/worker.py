@@ -37,7 +37,7 @@ from rowlock.worker.schema_group import SchemaGroup
 from rowlock.worker.setup.application import AppView
 from rowlock.worker.setup.lifespan import Lifespan
 from rowlock.worker.state.failure_listeners import FailureListeners
-from rowlock.worker.state.resources import WorkerResources
+from rowlock.worker.state.resources import Supervisor, WorkerResources
 
 # How long cancelled handlers may take to clean up, at the end of a shutdown.
 CUT_OFF_S = 1.0
@@ -169,7 +169,7 @@ class Worker:
         self,
         *,
         on_stuck: Callable[[], None] = lambda: None,
-        replace_process: Callable[[str], None] | None = None,
+        supervisor: Supervisor | None = None,
         max_memory_mb: int | None = None,
         owns_loop: bool = True,
     ) -> None:
@@ -177,8 +177,8 @@ class Worker:
 
         The tables must exist. Raises `StartRefused` if another process holds a required exclusive lock.
 
-        `on_stuck` is called when the worker can't continue. Under a supervisor, `replace_process` is called with
-        the reason when a handler is hung. A handler process is replaced at `max_memory_mb`.
+        `on_stuck` is called when the worker can't continue. A `supervisor` replaces the process if a handler is hung.
+        A handler process is replaced at `max_memory_mb`.
         `owns_loop` is False on the application's event loop, whose task factory stays untouched.
         """
         self._on_stuck = on_stuck
@@ -188,7 +188,7 @@ class Worker:
         self.acquire_locks()
         await self._build(max_memory_mb=max_memory_mb)
         assert self._resources is not None
-        self._resources.replace_process = replace_process
+        self._resources.supervisor = supervisor
         self._resources.on_hung_change = self._write_heartbeats
         renewal = [each for db_worker in self.database_workers for each in db_worker.renewal_services]
         try:
@@ -419,6 +419,10 @@ class Worker:
                 for db_worker in self.database_workers:
                     db_worker.cut_off()
                 await self._within(CUT_OFF_S, self._wait_for_records())
+            if resources.supervisor is not None and self.running:
+                # The jobs of hung handlers are about to get their last lease. A cleanup that waits for such a thread
+                # must not keep the process alive beyond it, or the retry would run beside the handler.
+                resources.supervisor.kill_after(grace + EXIT_S - FLUSH_S)
             for db_worker in self.database_workers:
                 db_worker.close_hung()
             flushed = await self._within(FLUSH_S, self._flush())

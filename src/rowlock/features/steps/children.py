@@ -30,7 +30,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import follow_ups
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.enqueue import check_order, write_in_transaction
-from rowlock.store.jobs.own_cancels import stopping_or_ended
+from rowlock.store.jobs.own_cancels import stopping_or_cancelled
 from rowlock.store.jobs.sagas import IS_CLOSED
 from rowlock.store.sql_context import now_in_sql
 from rowlock.store.types import Claimed, as_str, uncached
@@ -122,7 +122,7 @@ def _doomed_duplicates(conn: Connection, db: Database, batch: Batch, enqueued: I
     duplicates = {each.id for each in enqueued if not each.created and each.state is not State.SUCCEEDED}
     doomed = duplicates & orphans.find(conn, db, duplicates, ignored_batch=batch.id).keys()
     for part in batched(sorted(duplicates), BATCH):  # second, because a worker may cancel an orphan meanwhile
-        doomed |= stopping_or_ended(conn, db, part)
+        doomed |= stopping_or_cancelled(conn, db, part)
     return doomed
 
 

@@ -74,7 +74,8 @@ class DeclareOptions(TypedDict, total=False):
     overrun: Duration | None
     """The handler's grace period after its timeout, from 1 ms to twice `job.timeout_max_ms`. By default 60 s.
 
-    A sync handler that returns within it has succeeded, unless it has seen `ctx.stopping` or is transactional.
+    A sync handler that returns within it has succeeded, unless it has seen `ctx.stopping` or is transactional. That
+    doesn't apply with `executor="process"` or `strict=True`.
     """
     dedupe_for: Duration
     """How long after its creation a succeeded job still prevents duplicates: 0..3,650 d, 0 if not given."""

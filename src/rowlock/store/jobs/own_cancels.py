@@ -177,6 +177,13 @@ def stopping_or_ended(conn: Connection, db: SqlContext, ids: Collection[int]) ->
     return stopping | {row.id for row in rows if not _keeps_key(row)}
 
 
+def stopping_or_cancelled(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
+    """Return `_stopping`, and the jobs that were cancelled since the enqueue found them."""
+    stopping = _stopping(conn, db, ids)
+    rows = fetch(conn, uncached(db.dialect.select_jobs("id, state", sorted(ids))))
+    return stopping | {row.id for row in rows if row.state == State.CANCELLED}
+
+
 def _keeps_key(job: Any) -> bool:
     return job.state in ACTIVE or job.compensation in SAGA
 

@@ -335,9 +335,11 @@ class Slots:
         self.share.overran.add(attempt)
         self.resources.on_hung_change()
         self._notify_change()
-        if (replace_process := self.resources.replace_process) is not None:
+        if (supervisor := self.resources.supervisor) is not None:
             record = attempt.record
-            replace_process(f"{job_label(record.id, record.job, self.db.name, record.is_row)} hangs after its timeout")
+            supervisor.report_hang(
+                f"{job_label(record.id, record.job, self.db.name, record.is_row)} hangs after its timeout"
+            )
         elif len(self.share.overran) >= self.size:
             self.resources.on_stuck(
                 f"every slot of queue {self.queue!r} is taken by a handler that is still running long after its "
@@ -387,12 +389,12 @@ class Slots:
 
     def only_hung_remain(self) -> bool:
         """Return whether handlers are running, and all of them wait for a supervisor to end their process."""
-        is_supervised = self.resources.replace_process is not None
+        is_supervised = self.resources.supervisor is not None
         return is_supervised and bool(self.running) and self.share.overran.issuperset(self.running.values())
 
     def close_hung(self) -> list[Settlement]:
         """Close the attempts that wait for the end of the process. Return the settlements of the jobs among them."""
-        if self.resources.replace_process is None:
+        if self.resources.supervisor is None:
             return []
         hung = [attempt for attempt in self.running.values() if attempt in self.share.overran]
         return [settlement for attempt in hung if (settlement := attempt.close_for_exit()) is not None]

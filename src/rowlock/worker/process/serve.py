@@ -319,9 +319,8 @@ class _Live:
     async def start(self, worker: Worker, *, owns_loop: bool = True) -> None:
         self.worker = worker
         max_memory_mb = None if self.supervisor is None else self.supervisor.max_memory_mb
-        replace = None if self.supervisor is None else self.supervisor.report_hang
         await worker.start(
-            on_stuck=self.stop, replace_process=replace, max_memory_mb=max_memory_mb, owns_loop=owns_loop
+            on_stuck=self.stop, supervisor=self.supervisor, max_memory_mb=max_memory_mb, owns_loop=owns_loop
         )
 
     @contextmanager

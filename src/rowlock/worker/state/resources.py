@@ -7,7 +7,7 @@ import os
 import random
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
@@ -16,6 +16,16 @@ from rowlock.worker.monitoring.resource_shortage import Shortage
 from rowlock.worker.monitoring.stalls import Stalls
 from rowlock.worker.runtime.threads import Threads
 from rowlock.worker.state.crash_isolation import CrashIsolation
+
+
+class Supervisor(Protocol):
+    """What a worker needs from the supervisor of its process, to get rid of hung handlers."""
+
+    def report_hang(self, reason: str) -> None:
+        """Ask for a replacement of this process."""
+
+    def kill_after(self, seconds: float) -> None:
+        """Ask to be killed if this process hasn't ended by then."""
 
 
 class WorkerResources:
@@ -54,8 +64,8 @@ class WorkerResources:
         self.jitter = jitter
         self.on_stuck = on_stuck
         """Called with the reason when the worker can't continue."""
-        self.replace_process: Callable[[str], None] | None = None
-        """Asks the supervisor for a new process, with the reason. None without a supervisor."""
+        self.supervisor: Supervisor | None = None
+        """None unless a supervisor can replace this process."""
         self.on_hung_change: Callable[[], None] = lambda: None
         """Called when a handler has become hung, or a hung one has ended."""
         self.isolation = CrashIsolation()

@@ -68,7 +68,7 @@ def _launcher(argv: list[str], settings: str | None) -> list[str]:
 
 def _main(arguments: list[str], launcher: Sequence[str] = ()) -> None:
     os.environ[VARIABLE] = "rowlock.django.entry:load()"
-    if cli.is_run(arguments):  # supervised workers don't start through manage.py, which puts the project on the path
+    if cli.is_run(arguments):  # without a launcher, no manage.py puts the project on a supervised worker's path
         inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
         os.environ["PYTHONPATH"] = os.pathsep.join(
             path for path in map(str, sys.path) if path in inherited or not is_library(path)

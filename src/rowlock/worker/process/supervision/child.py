@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -30,6 +29,9 @@ REPORT_S = 5.0
 ORPHAN_S = 30.0
 """If the supervisor dies, this process exits at most this long after `shutdown_ms`, even with a blocked event loop."""
 REPLACE = "replace "
+HANGS = "hangs "
+"""A handler is hung. The seconds follow for which this process may wait for a replacement that is starting."""
+KILL_AFTER = "kill after "
 IMPORTED = "imported"
 ALONE = "alone"
 READY = "ready "
@@ -125,8 +127,11 @@ class Supervised:
         """Ask the supervisor to replace this process, because a handler is hung."""
         if self._hang is None:
             self._hang = reason
-            # The handler's database locks can keep the replacement from getting ready, so don't wait for that forever.
-            asyncio.get_running_loop().call_later(POLL_S + self._shutdown_s, self._retire)
+            self._send(f"{HANGS}{self._shutdown_s}")
+
+    def kill_after(self, seconds: float) -> None:
+        """Ask the supervisor to kill this process if it hasn't ended by then."""
+        self._send(f"{KILL_AFTER}{seconds}")
 
     def _send(self, line: str) -> None:
         with self._send_lock, suppress(OSError):  # if the supervisor is gone, `_watch` will see it

@@ -32,8 +32,10 @@ from rowlock.worker.process.supervision.child import (
     ALONE,
     COUNT,
     FREE,
+    HANGS,
     HUNG_EXIT,
     IMPORTED,
+    KILL_AFTER,
     LISTEN,
     READY,
     REPLACE,
@@ -84,6 +86,9 @@ class Process:
         self.is_leaving = False
         """Whether the process was asked to retire or to shut down."""
         self.kill_at = float("inf")
+        self.hung_wait_s: float | None = None
+        """Once a handler is hung, how long the process may wait for a replacement that is starting."""
+        self.retire_at = float("inf")
         self._is_ending = False
         self.dead = dead
         self._socket, theirs = socket.socketpair()
@@ -117,6 +122,10 @@ class Process:
             self.is_being_replaced = True  # the process keeps working until its replacement is ready
             if self.is_alone:
                 self.retire()
+        elif line.startswith(HANGS):
+            self.hung_wait_s = float(line.removeprefix(HANGS))
+        elif line.startswith(KILL_AFTER):
+            self.kill_at = min(self.kill_at, monotonic() + float(line.removeprefix(KILL_AFTER)))
         elif line == IMPORTED:
             self.has_imported = True
         elif line == ALONE:
@@ -248,11 +257,22 @@ class Supervisor:
                 log.info("a source file has changed, so the worker is restarting")
                 self._pause_s = self._next_at = 0.0
                 self._end_all()
+            self._retire_hung()
             self._kill_overdue()
             self._reap_orphans()
         if self._endpoint is not None:
             self._endpoint.close()
         return self._code
+
+    def _retire_hung(self) -> None:
+        """Limit the wait for a replacement, because a hung handler's database locks can keep it from getting ready."""
+        now = monotonic()
+        is_one_starting = any(not each.is_ready for each in self._processes)
+        for process in self._processes:
+            if is_one_starting and process.is_being_replaced and process.hung_wait_s is not None:
+                process.retire_at = min(process.retire_at, now + process.hung_wait_s)
+            if now > process.retire_at:
+                process.retire()
 
     def _kill_overdue(self) -> None:
         now = monotonic()
@@ -301,8 +321,10 @@ class Supervisor:
         ):
             if len(self._processes) > 2 * self._number:
                 # Retiring processes with long jobs must not pile up, so wait for an exit before starting another
-                # process.
-                self._retire_replaced()
+                # process. One with a hung handler goes on claiming meanwhile, or an outage could stop every queue.
+                for process in self._processes:
+                    if process.is_being_replaced and process.hung_wait_s is None:
+                        process.retire()
                 return
             try:
                 process = Process(self._command, self._dead, *self._limits, keeps_terminal=self._changes is not None)
