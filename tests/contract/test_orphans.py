@@ -18,6 +18,7 @@ from rowlock.features.steps import cancelling
 from rowlock.features.steps.compensator import Compensator
 from rowlock.store.admin import orphans
 from rowlock.testing import TestApp
+from rowlock.worker.maintenance.rescuer import Rescuer
 from support.databases import Database
 from support.shop import Shop, only_logic
 from support.statements import all_statements
@@ -95,7 +96,7 @@ def claims_first() -> Iterator[None]:
         return 0.05
 
     with pytest.MonkeyPatch.context() as patch:
-        for service in (FollowUpDispatcher, Compensator, Expirer):
+        for service in (FollowUpDispatcher, Compensator, Expirer, Rescuer):
             patch.setattr(service, "work", idle)
             patch.setattr(service, "catch_up", idle)
         yield
