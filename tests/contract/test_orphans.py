@@ -269,6 +269,18 @@ def test_an_edited_order_waits_until_the_old_child_has_stopped(orders: Orders, h
     assert (orders.run(new), orders.calls) == ("succeeded", ["new"])
 
 
+def test_an_order_does_not_adopt_an_independent_job_that_is_being_cancelled(orders: Orders) -> None:  # contract: U11
+    old = orders.ship.using(key="ship:7").enqueue("old").id
+    lease = f"UPDATE rowlock_job SET state = 'running', token = 't', lease_expires_at = {{}} WHERE id = {old}"
+    orders.execute(lease.format("'2999-01-01 00:00:00.000000'"))
+    orders.jobs.cancel(old)
+    new = orders.place("new", key="ship:7")
+
+    orders.execute(lease.format("created_at"))
+    orders.open_warehouse()
+    assert (orders.run(new), orders.calls) == ("succeeded", ["new"])
+
+
 # --- a child that somebody wants still runs ---------------------------------------------------------------------------
 
 
