@@ -18,6 +18,7 @@ from rowlock.features.steps import cancelling
 from rowlock.features.steps.compensator import Compensator
 from rowlock.store.admin import orphans
 from rowlock.testing import TestApp
+from rowlock.worker.maintenance.rescuer import Rescuer
 from support.databases import Database
 from support.shop import Shop, only_logic
 from support.statements import all_statements
@@ -95,7 +96,7 @@ def claims_first() -> Iterator[None]:
         return 0.05
 
     with pytest.MonkeyPatch.context() as patch:
-        for service in (FollowUpDispatcher, Compensator, Expirer):
+        for service in (FollowUpDispatcher, Compensator, Expirer, Rescuer):
             patch.setattr(service, "work", idle)
             patch.setattr(service, "catch_up", idle)
         yield
@@ -262,6 +263,18 @@ def test_an_edited_order_waits_until_the_old_child_has_stopped(orders: Orders, h
         for _ in range(3):  # more often than it has attempts
             assert orders.run(new) == "pending"
     assert orders.count("rowlock_batch") == 1
+
+    orders.execute(lease.format("created_at"))
+    orders.open_warehouse()
+    assert (orders.run(new), orders.calls) == ("succeeded", ["new"])
+
+
+def test_an_order_does_not_adopt_an_independent_job_that_is_being_cancelled(orders: Orders) -> None:  # contract: U11
+    old = orders.ship.using(key="ship:7").enqueue("old").id
+    lease = f"UPDATE rowlock_job SET state = 'running', token = 't', lease_expires_at = {{}} WHERE id = {old}"
+    orders.execute(lease.format("'2999-01-01 00:00:00.000000'"))
+    orders.jobs.cancel(old)
+    new = orders.place("new", key="ship:7")
 
     orders.execute(lease.format("created_at"))
     orders.open_warehouse()
