@@ -118,6 +118,55 @@ async def test_a_late_last_step_ends_its_workflow(live: Live, is_saga: bool) -> 
         assert (await live.ended(order.enqueue())).state == "succeeded"
 
 
+@only_logic
+async def test_a_late_step_is_followed_by_the_next_without_using_an_attempt(live: Live) -> None:
+    # contract: R3
+    done = []
+
+    def ship() -> None:
+        pass_the_timeout()
+        done.append("ship")
+
+    @live.jobs.job(max_attempts=1, timeout=60)
+    def order(ctx: Context) -> None:
+        ctx.step("ship", ship)
+        ctx.step("mail", lambda: done.append("mail"))
+
+    async with live.worker():
+        assert ((await live.ended(order.enqueue())).state, done) == ("succeeded", ["ship", "mail"])
+
+
+@only_logic
+async def test_a_workflow_that_is_always_late_for_its_next_step_times_out(live: Live) -> None:
+    # contract: R3
+    @live.jobs.job(max_attempts=1, timeout=60)
+    def order(ctx: Context) -> None:
+        ctx.step("ship", list)
+        pass_the_timeout()
+        ctx.step("mail", list)
+
+    async with live.worker():
+        assert (await live.ended(order.enqueue())).category == "timed_out"
+
+
+@only_logic
+@pytest.mark.parametrize("kind", ["step", "transaction"])
+async def test_a_step_that_leaves_its_loop_at_the_timeout_is_not_saved(live: Live, kind: str) -> None:
+    # contract: R3
+    @live.jobs.job(max_attempts=2, timeout=60, keep_result="1d")
+    def export(ctx: Context) -> int:
+        def write_pages() -> int:
+            if ctx.attempt == 1:
+                pass_the_timeout()
+            return 24 if ctx.stopping else 100
+
+        return getattr(ctx, kind)("pages", write_pages)
+
+    async with live.worker():
+        record = await live.ended(export.enqueue())
+    assert export.result(record.id) == 100
+
+
 async def test_a_late_transaction_is_rolled_back(live: Live) -> None:
     # contract: R3, L8
     @live.jobs.job(max_attempts=1, timeout=60)

@@ -11,10 +11,12 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context, Retry, current_context
+from rowlock import Ack, App, Context, Retry, Snooze, current_context
+from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.attempts.thread_calls import MAX_THREADS
 from support.databases import Database
 from support.live import Live, time_out
+from support.queue_tables import Queue
 from support.waiting import BOUND, wait_until
 
 pytestmark = pytest.mark.rest
@@ -150,6 +152,43 @@ def test_a_job_that_succeeds_does_not_wait_for_a_call_that_it_has_left(bank: Ban
     job = notify.enqueue()
     with bank.app.worker_thread():
         wait_until(lambda: bank.state(job) == ("succeeded", 1))
+        bank.answers.set()
+
+
+@only_logic
+def test_a_timely_outcome_counts_although_a_call_outlasts_the_timeout(bank: Bank) -> None:  # contract: R3
+    @bank.jobs.job(name="poll", max_attempts=1, timeout=60)
+    async def poll() -> None:
+        loop, attempt = asyncio.get_running_loop(), current.get()
+
+        def pass_the_timeout() -> None:
+            attempt.deadline.expire()
+            attempt.on_deadline()
+            bank.answers.set()
+
+        loop.run_in_executor(None, bank.answers.wait, BOUND)
+        loop.call_soon(pass_the_timeout)
+        raise Snooze("1h")
+
+    job = poll.enqueue()
+    with bank.app.worker_thread():
+        wait_until(bank.answers.is_set)
+        wait_until(lambda: bank.state(job)[0] != "running")
+    assert bank.state(job) == ("pending", 0)
+
+
+@only_logic
+def test_a_batch_that_succeeds_does_not_wait_for_a_call_that_it_has_left(bank: Bank) -> None:  # contract: R3
+    mail = Queue(bank, "lease", "attempt")
+
+    @mail.subscribe(batch_size=2, timeout=60)
+    async def notify(bodies: list[str]) -> list[Ack]:
+        asyncio.get_running_loop().run_in_executor(None, bank.answers.wait, 3 * BOUND)
+        return [Ack() for _ in bodies]
+
+    mail.add("a", "b", attempt=1)
+    with bank.app.worker_thread():
+        wait_until(lambda: not mail.rows())
         bank.answers.set()
 
 

@@ -109,6 +109,55 @@ def test_a_neighbour_with_one_attempt_survives_a_queue_full_of_hung_jobs(kill_ki
     assert supervisor.running
 
 
+BLOCKS_THE_LOOP = """
+import asyncio
+
+@jobs.job(name="fetch", max_attempts=3, timeout=1, overrun=0.5)
+async def fetch(ctx: Context, in_task: bool) -> None:
+    async def get() -> None:
+        if ctx.attempt == 1:
+            hold("hangs", ctx)
+
+    await (asyncio.gather(get()) if in_task else get())
+
+@jobs.job(name="poll", max_attempts=2, timeout=1, overrun=0.5)
+async def poll(ctx: Context) -> None:
+    await asyncio.sleep(0.5)
+
+@jobs.job(name="render", max_attempts=1, timeout=200)
+async def render(ctx: Context) -> None:
+    await asyncio.sleep(0.2)
+    hold("renders", ctx)
+"""
+
+
+# contract: R3, K1
+@only_logic
+@pytest.mark.parametrize("in_task", [False, True], ids=["itself", "in a task"])
+def test_an_async_job_that_hangs_in_a_blocking_call_is_retried(kill_kit: Any, engine: sa.Engine, in_task: bool) -> None:
+    kit = kill_kit(SOURCE + BLOCKS_THE_LOOP, job=FAST | {"lease_ms": 6000})
+    kit.module.fetch.enqueue(in_task)
+    supervisor = kit.start(SUPERVISED)
+    [hung] = kit.wait_for("hangs", timeout=PATIENCE)
+    [row] = Table(engine).wait(lambda rows: have_ended(rows) and rows, 40, kit.story)
+    assert (row.state, row.attempt, is_gone(hung.pid)) == ("succeeded", 2, True)
+    assert len(logged([supervisor], "ERROR", "blocks the event loop")) == 1
+
+
+# contract: R3, K1
+@only_logic
+def test_an_async_job_may_block_until_its_own_timeout(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(SOURCE + BLOCKS_THE_LOOP, job=FAST | {"lease_ms": 6000})
+    kit.module.render.enqueue()
+    kit.module.poll.enqueue()
+    supervisor = kit.start(SUPERVISED)
+    wait_logged(supervisor, "WARNING", "event loop blocked", PATIENCE)
+    time.sleep(4)  # its neighbour's timeout and overrun have passed
+    kit.release("renders")
+    rows = Table(engine).wait(lambda rows: have_ended(rows) and rows, PATIENCE, kit.story)
+    assert (rows[0].state, rows[0].attempt) == ("succeeded", 1)
+
+
 # contract: R3, K1
 @only_logic
 def test_other_queues_go_on_while_no_further_process_may_start(kill_kit: Any, engine: sa.Engine) -> None:

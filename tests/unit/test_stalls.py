@@ -98,7 +98,7 @@ def test_a_stall_is_no_blocked_event_loop(
     # contract: L4
     monkeypatch.setattr(loop_monitor, "monotonic", Mock(side_effect=[0, 60]))
     stalls = Stalls()
-    monitor = LoopMonitor(Mock(), 0, LoopHeartbeat("watch"), 6, lambda _: None, stalls)
+    monitor = LoopMonitor(Mock(), 0, LoopHeartbeat("watch"), 6, lambda _: None, stalls, Mock())
     monitor.poll()
     stall(stalls, stall_s)
     monitor.poll()

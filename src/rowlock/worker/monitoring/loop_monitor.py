@@ -25,6 +25,7 @@ class LoopMonitor:
 
     A blocked loop is logged once, and stays in the health report until it recovers. `thread` is the id of the loop's
     thread, and `job_of` names the job that a task runs. Time in which the whole process stalls doesn't count.
+    `while_blocked` is called at each poll of a blocked loop, with the task that blocks it.
     """
 
     def __init__(
@@ -35,7 +36,9 @@ class LoopMonitor:
         shortest_lease_s: float,
         job_of: Callable[[asyncio.Task[Any]], str | None],
         stalls: Stalls,
+        while_blocked: Callable[[asyncio.Task[Any] | None], None],
     ) -> None:
+        self._while_blocked = while_blocked
         self._stalls = stalls
         self._loop = loop
         self._thread = thread
@@ -62,25 +65,30 @@ class LoopMonitor:
         elif now - self._pinged_at > self._bound_s:
             if self._stalls.is_severe:
                 self._stalls.warn("the event loop fell behind")
-            elif not self._logged:
-                self._logged = True
-                blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code()}"
-                log.warning(
-                    "%s. Leases are still renewed, but other async jobs wait. Declare a job that blocks with a plain "
-                    "`def`, which runs on a thread of its own. If a hook or a listener blocks, let it enqueue a job.",
-                    blocked,
-                )
-                self._beat.failed(blocked)
+            else:
+                self._report_block()
             return
         self._beat.ok(PAUSE_S)
 
     def _answer(self) -> None:
         self._pinged_at = None
 
-    def _blocking_code(self) -> str:
+    def _report_block(self) -> None:
         task = None
         with suppress(RuntimeError):
             task = asyncio.current_task(self._loop)
+        if not self._logged:
+            self._logged = True
+            blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code(task)}"
+            log.warning(
+                "%s. Leases are still renewed, but other async jobs wait. Declare a job that blocks with a plain "
+                "`def`, which runs on a thread of its own. If a hook or a listener blocks, let it enqueue a job.",
+                blocked,
+            )
+            self._beat.failed(blocked)
+        self._while_blocked(task)
+
+    def _blocking_code(self, task: asyncio.Task[Any] | None) -> str:
         what = "no task"
         if task is not None:
             job = self._job_of(task)

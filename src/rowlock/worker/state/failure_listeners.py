@@ -94,7 +94,7 @@ class _Lane:
         while self._events:
             warning = asyncio.get_running_loop().call_later(HUNG_S, self._warn_of_hang)
             try:
-                await ThreadCall(self._thread, partial(self._context.copy().run, self._call, self._events[0]))
+                await ThreadCall(self._thread, partial(self._context.copy().run, partial(self._call, self._events[0])))
             finally:
                 warning.cancel()
             self.hangs = False
