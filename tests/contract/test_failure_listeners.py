@@ -7,8 +7,10 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from typing import Self
 
 import pytest
+from pydantic import TypeAdapter
 
 from rowlock import App
 from rowlock.testing import TestApp
@@ -182,3 +184,65 @@ def test_each_failure_of_a_listener_is_logged(app_factory: Factory, caplog: pyte
         export.enqueue_many([1, 2])
         t.drain()
     assert [each.exc_info and each.exc_info[0] for each in errors(caplog, "the listener ")] == [ZeroDivisionError] * 2
+
+
+class Slotted(Exception):
+    __slots__ = ("order", "unset")
+
+    def __new__(cls, *, order: int) -> Self:
+        return super().__new__(cls)
+
+    def __init__(self, *, order: int) -> None:
+        super().__init__(f"order {order} was declined")
+        self.order = order
+
+
+class Wrapped(Exception):
+    def __init__(self, original: Exception) -> None:
+        super().__init__(f"wrapped: {original}")
+        self.original = original
+
+
+def caught(function: Callable[[], object]) -> Exception:
+    with pytest.raises(Exception, match=r".") as raised:
+        function()
+    return raised.value
+
+
+ERRORS: dict[str, tuple[Callable[[], Exception], tuple[str, ...]]] = {
+    "OSError": (lambda: FileNotFoundError(2, "No such file", "a.png"), ("errno", "strerror", "filename")),
+    "UnicodeError": (lambda: caught(b"\xff".decode), ("object", "start", "reason")),
+    "slots": (lambda: Slotted(order=7), ("order",)),
+    "wrapper": (lambda: Wrapped(caught(lambda: 1 / 0)), ("original",)),
+    "group": (lambda: ExceptionGroup("two", [caught(lambda: 1 / 0), Declined(7, "no")]), ("message", "exceptions")),
+    "extension": (lambda: caught(lambda: TypeAdapter(int).validate_python("x")), ("title",)),
+}
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+@pytest.mark.main("sqlite")
+def test_a_listener_that_is_behind_gets_the_real_error(
+    app_factory: Factory, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    # contract: H2, H3
+    monkeypatch.setattr(failure_listeners, "MAX_TRACEBACKS", 0)
+    create, fields = ERRORS[kind]
+    app = app_factory()
+    events: list[Event] = []
+    app.on("dead")(events.append)
+
+    @app.job(max_attempts=1, timeout=30)
+    def export() -> None:
+        raise create()
+
+    export.enqueue()
+    app.run_burst()
+    error = events[0].error
+    expected = create()
+    assert error is not None
+    assert type(error) is type(expected)
+    assert str(error) == str(expected)
+    for name in ("args", *fields):
+        assert repr(getattr(error, name)) == repr(getattr(expected, name))
+    parts = [error, getattr(error, "original", error), *getattr(error, "exceptions", ())]
+    assert not any(each.__traceback__ for each in parts)

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
+from rowlock.model.helpers.bare_errors import without_tracebacks
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
 from rowlock.model.messages.log_labels import job_label
@@ -147,14 +148,4 @@ class _Lane:
 
 
 def _without_traceback(event: Event) -> Event:
-    """Return the event with a copy of its error, which has neither a traceback nor a cause."""
-    if event.error is None:
-        return event
-    kind = type(event.error)
-    try:
-        # Skip the constructor, which often takes other arguments than it stores.
-        error = kind.__new__(kind, *event.error.args)
-        vars(error).update(vars(event.error))
-    except Exception:  # noqa: BLE001 - the user's class can raise anything
-        error = None
-    return replace(event, error=error)
+    return event if event.error is None else replace(event, error=without_tracebacks(event.error))
