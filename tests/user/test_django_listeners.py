@@ -139,3 +139,26 @@ assert announced == ["FAILED"], announced
 def test_a_row_does_not_finish_the_task_with_its_id(database: Database, tmp_path: Path) -> None:
     # contract: G1
     Site(tmp_path, database.url, settings=SETTINGS).run(ROW_BESIDE_A_TASK, migrate=True)
+
+
+HANGING_RECEIVER = """
+import threading
+from rowlock.django.compat import signals
+from rowlock.worker.state import failure_listeners
+
+failure_listeners.MAX_WAITING = 3
+failure_listeners.HUNG_S = 0.5
+signals.task_finished.connect(lambda **_: threading.Event().wait(), weak=False)
+for number in range(5):
+    tasks.write.enqueue(str(number))
+app.run_burst()
+assert len(texts()) == 5
+"""
+
+
+def test_a_receiver_that_hangs_is_reported_and_keeps_few_results(database: Database, tmp_path: Path) -> None:
+    # contract: G1, H2
+    settings = SETTINGS + "OPTIONS['SETTINGS'] = {'runtime': {'shutdown_ms': 100}}"
+    output = Site(tmp_path, database.url, settings=settings).run(HANGING_RECEIVER, migrate=True)
+    for words in ("hasn't returned", "is 3 events behind, so it misses", "missed 5 events"):
+        assert any(words in line and "task_finished" in line for line in output.splitlines()), output

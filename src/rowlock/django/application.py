@@ -24,7 +24,7 @@ from rowlock.django.database import DjangoDatabase
 from rowlock.django.database_resolver import DatabaseResolver
 from rowlock.django.hooks import run_hooks
 from rowlock.django.middleware import transaction_guard
-from rowlock.django.runner import TaskRunner, silence_duplicate_logs
+from rowlock.django.runner import FINISHED, TaskRunner, silence_duplicate_logs
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
 from rowlock.errors import DeclarationError, RowlockError, StartRefused
@@ -67,7 +67,8 @@ class DjangoApp(App):
         for event in ("settled", "lost"):
             self.on(event)(self._runner.on_event)
         for event in ("dead", "blocked"):
-            self.on(event)(self._runner.on_failed)
+            self.on(event)(self._runner.send_task_finished_after_failure)
+        self._hooks.events[FINISHED] = [self._runner.send_task_finished]
         self._apply_config()
 
     @override

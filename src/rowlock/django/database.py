@@ -52,8 +52,6 @@ class DjangoDatabase(Database):
     full_errors_option = 'OPTIONS["ERRORS"] = "full"'
     wrong_database_advice = "point the option URL in TASKS to the same database as DATABASES"
     has_async_transactions = False
-    signal_pause_s = 0.02
-    """The pause between two batches of `task_finished` signals. Each batch costs a thread switch."""
 
     def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
         self.alias = alias

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -15,14 +14,16 @@ from rowlock.django import results
 from rowlock.django.compat import TaskContext, TaskResultStatus, signals
 from rowlock.django.config import get_config
 from rowlock.django.database import DjangoDatabase
-from rowlock.django.middleware import transaction_guard
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
 from rowlock.model.attempts.settlement import State
 from rowlock.model.settings.settings import Settings
 from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.monitoring.error_log import log_failure
-from rowlock.worker.monitoring.events import Event
+from rowlock.worker.monitoring.events import Event, FollowUp
 from rowlock.worker.runtime import this_process
+
+FINISHED = "task_finished"
+"""The name of the `FollowUp` for a task that has succeeded or was cancelled."""
 
 
 class RunnerApp(Protocol):
@@ -54,7 +55,7 @@ class TaskRunner:
         self._app = app
         self._running: dict[int | None, Any] = {}
         """The `TaskResult` of each unsettled attempt, by job id. This saves a query on success."""
-        self._finished: dict[asyncio.AbstractEventLoop, asyncio.Queue[tuple[Event, Any]]] = {}
+        self._workers = 0
 
     def handler(self, task_job: TaskJob) -> Callable[..., Any]:
         """Return the job's handler."""
@@ -103,22 +104,27 @@ class TaskRunner:
                 last_attempted_at=now,
                 worker_ids=[this_process.name()],
             )
-        if self._finished:  # empty in a handler subprocess, where `on_event` would never remove the entry
+        if self._workers:  # a handler subprocess has none, so `on_event` would never remove the entry
             self._running[ctx.id] = result
         _send(signals.task_started, result)
         return result
 
-    def on_event(self, event: Event) -> None:
-        """Queue `task_finished` if a task has succeeded or was cancelled. This runs on the worker's event loop."""
+    def on_event(self, event: Event) -> FollowUp | None:
+        """Return a follow-up if a task has succeeded or was cancelled. This runs on the worker's event loop."""
         if event.is_row:  # a task can have the same id
-            return
+            return None
         result = self._running.pop(event.id, None)
         has_ended = event.state in (State.SUCCEEDED, State.CANCELLED)
         if has_ended and (result is not None or self._app.find_task(event.job or "")):
-            self._finished[asyncio.get_running_loop()].put_nowait((event, result))
+            return FollowUp(FINISHED, event.id, event.job, state=event.state, database=event.database, value=result)
+        return None
 
-    def on_failed(self, event: Event) -> None:
-        """Send `task_finished` for a dead or blocked task. This runs on a listener's thread."""
+    def send_task_finished(self, event: FollowUp) -> None:
+        """Send the signal for a task that has succeeded or was cancelled. This runs on a listener's thread."""
+        self._send_finished(event, event.value)
+
+    def send_task_finished_after_failure(self, event: Event) -> None:
+        """Send the signal for a dead or blocked task. This runs on a listener's thread."""
         if event.is_row or not self._app.find_task(event.job or ""):
             return
         if event.error is None:
@@ -134,33 +140,12 @@ class TaskRunner:
 
     @asynccontextmanager
     async def lifespan(self) -> AsyncGenerator[None]:
-        """Send the queued signals while a worker runs, and the remaining ones when it stops."""
-        loop = asyncio.get_running_loop()
-        queue = self._finished[loop] = asyncio.Queue()
-        sender = asyncio.create_task(self._send_queued(queue), name="rowlock signals")
+        """Count the workers that run in this process."""
+        self._workers += 1
         try:
             yield
-            await queue.join()
         finally:
-            sender.cancel()
-            del self._finished[loop]
-
-    async def _send_queued(self, queue: asyncio.Queue[tuple[Event, Any]]) -> None:
-        while True:
-            batch = [await queue.get(), *(queue.get_nowait() for _ in range(queue.qsize()))]
-            await sync_to_async(self._send_batch)(batch)  # receivers may use the ORM
-            for _ in batch:
-                queue.task_done()
-            await asyncio.sleep(self._app.database.signal_pause_s)
-
-    def _send_batch(self, batch: Sequence[tuple[Event, Any]]) -> None:
-        with self._app.database.attempt_scope():
-            for event, result in batch:
-                try:
-                    with transaction_guard():
-                        self._send_finished(event, result)
-                except BaseException as error:  # noqa: BLE001 - not even a receiver's SystemExit may stop the worker
-                    log_failure(error, "job %s (%r): sending Django's task_finished signal failed", event.id, event.job)
+            self._workers -= 1
 
     def _send_finished(self, event: Event, result: Any) -> None:
         assert event.id is not None

@@ -42,7 +42,6 @@ request_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("rowlock
 class SharedDatabase(DjangoDatabase):
     """A database without connections of its own, and with a clock that tests can move."""
 
-    signal_pause_s = 0.0
     has_own_connections = False
 
     def __init__(self, alias: str, settings: Settings) -> None:

@@ -1,7 +1,8 @@
 """Call the listeners of `dead` and `blocked` off the event loop, because they send mail and write rows.
 
 Each listener has a thread and a queue of its own, so one that hangs delays neither a job nor another listener. The
-queues are bounded. Everything here runs on the worker's loop, except `_Lane._call`.
+queues are bounded. The listeners of a `FollowUp` run in the same way. Everything here runs on the worker's loop, except
+`_Lane._call_waiting` and `_Lane._call`.
 """
 
 from __future__ import annotations
@@ -10,9 +11,9 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
-from functools import partial
+from time import monotonic
 
 from rowlock.model.helpers.bare_errors import without_tracebacks
 from rowlock.model.helpers.validation import pluralize
@@ -32,6 +33,8 @@ MAX_TRACEBACKS = 50
 """Further waiting events lose their tracebacks, which keep all local variables of the failed handler."""
 HUNG_S = 30.0
 """A call that takes longer gets a warning, and a burst no longer waits for it."""
+TURN_S = 0.1
+"""A thread takes further events for this long. With a thread switch for each, it would fall behind a busy worker."""
 
 
 class FailureListeners:
@@ -95,13 +98,19 @@ class _Lane:
         while self._events:
             warning = asyncio.get_running_loop().call_later(HUNG_S, self._warn_of_hang)
             try:
-                await ThreadCall(self._thread, partial(self._context.copy().run, self._call, self._events[0]))
+                await ThreadCall(self._thread, self._call_waiting)
             finally:
                 warning.cancel()
             self.hangs = False
-            self._events.popleft()
         self.task = None
         self._log_dropped()
+
+    def _call_waiting(self) -> None:
+        until = monotonic() + TURN_S
+        with suppress(IndexError):  # no event is left, or `close` has dropped them
+            while monotonic() < until:
+                self._context.copy().run(self._call, self._events[0])
+                self._events.popleft()
 
     def _call(self, event: Event) -> None:
         try:
@@ -140,7 +149,7 @@ class _Lane:
     def _log_dropped(self) -> None:
         if self._dropped:
             log.error(
-                "the listener %s was too slow, and has missed %s. `rowlock status` shows the dead and blocked jobs.",
+                "the listener %s was too slow, and has missed %s. `rowlock jobs list` shows how the jobs ended.",
                 self._name,
                 pluralize(self._dropped, "event"),
             )
