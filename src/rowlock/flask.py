@@ -56,6 +56,7 @@ class Rowlock(App):
         self._site = site_of(caller())
         self.middleware(self._app_context)
         self._hooks.listener_scopes.append(lambda: self._per_app.current().app_context())
+        self._hooks.advice = _advice_for_hook
         if options.get("lifespan") is not None:
             self._open_state = partial(self._lifespan_in_context, self._open_state)
         if app is not None:
@@ -144,6 +145,16 @@ class Rowlock(App):
             else:
                 with _session_in(db, transaction):
                     yield
+
+
+def _advice_for_hook(error: BaseException) -> str | None:
+    # Flask has no class for this error.
+    if type(error) is not RuntimeError or not str(error).startswith("Working outside of application context"):
+        return None
+    return (
+        'It has no application context. Use a listener of "dead" or "blocked", which has one and can be slow. Or put '
+        "short work into `with app.app_context():`, where `app` is your Flask application."
+    )
 
 
 def as_wsgi(dashboard: Callable[..., Any]) -> Callable[..., Iterable[bytes]]:

@@ -86,6 +86,31 @@ def test_a_dead_listener_can_use_the_session(site: Site, database: Database) -> 
         assert db.session.get(Note, 7) is not None
 
 
+@pytest.mark.rest
+def test_other_hooks_are_told_what_to_write(site: Site, database: Database, caplog: pytest.LogCaptureFixture) -> None:
+    # contract: H2
+    @site.jobs.job(name="export", max_attempts=1)
+    def export() -> None:
+        raise ConnectionError
+
+    site.jobs.on_failure(lambda *_: db.session.add(Note(id=1)))
+    site.jobs.on("settled")(lambda _: db.session.add(Note(id=2)))
+    site.jobs.on("settled")(lambda _: 1 / 0)
+
+    @site.jobs.on("settled")
+    def as_advised(_event: object) -> None:
+        with app.app_context():
+            db.session.add(Note(id=3))
+            db.session.commit()
+
+    app = site.create_app(database.sync_url)
+    export.enqueue()
+    site.jobs.run_burst()
+    assert sum("app_context()" in message for message in caplog.messages) == 2
+    with app.app_context():
+        assert db.session.scalars(sa.select(Note.id)).all() == [3]
+
+
 def test_each_job_has_a_new_context_of_its_own_application(site: Site, database: Database, tmp_path: Path) -> None:
     seen = []
 
