@@ -249,8 +249,8 @@ def _advice_for_hook(error: BaseException) -> str | None:
     if not isinstance(error, SynchronousOnlyOperation):
         return None
     return (
-        "It runs on the worker's event loop, where Django allows no queries. Let it enqueue a task for that work, with "
-        'task.using(detached=True).enqueue(…). Listeners of "dead" and "blocked" can use the ORM.'
+        "It runs on the worker's event loop, where Django allows no queries. For a failed task, use a listener of "
+        '"dead" or "blocked", which can use the ORM. Or enqueue that work with task.using(detached=True).enqueue(…).'
     )
 
 

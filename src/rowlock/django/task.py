@@ -63,7 +63,7 @@ class Task(_BaseTask):
             **options: Django's `priority`, `queue_name`, `run_after` and `backend`, and those of Rowlock's
                 `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`. None means
                 "not given", so the value of `@task(…)` or of an earlier `using` stays. False switches off a `key`, a
-                `debounce` or a `delay`.
+                `debounce` or a `delay`. To run a debounced task at once, pass `key=False, debounce=False`.
 
         Raises:
             TypeError: An option is unknown.

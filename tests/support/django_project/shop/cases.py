@@ -27,7 +27,7 @@ from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
 from rowlock.django.result_ids import result_id
 from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
-from rowlock.errors import EncodeError, StartRefused, TransactionMisuse
+from rowlock.errors import ArgumentError, EncodeError, StartRefused, TransactionMisuse
 from shop import tasks
 from shop.models import texts
 
@@ -91,6 +91,8 @@ class Tasks(TestCase):  # contract: G1
     def test_false_switches_off_a_declared_option(self):
         declared = {"shop.tasks.index": {"debounce": "5s", "debounce_max": "1m"}, "shop.tasks.echo": {"delay": "1h"}}
         with with_options(TASKS=declared):
+            with pytest.raises(ArgumentError, match="debounce=False"):
+                tasks.index.using(key=False).enqueue(1)
             plain = tasks.index.using(debounce=False)
             tomorrow = timezone.now() + timedelta(days=1)
             plain.using(run_after=tomorrow).enqueue(1)
