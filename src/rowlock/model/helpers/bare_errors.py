@@ -30,7 +30,7 @@ def _bare(value: Any) -> Any:
     original: Any = value
     members = (original.message, _bare(original.exceptions)) if isinstance(value, BaseExceptionGroup) else ()
     copy = create(classes[0], *members)
-    vars(copy).update({name: _bare(each) for name, each in vars(original).items()})
+    copy.__dict__.update({name: _bare(each) for name, each in original.__dict__.items()})
     for name in _fields(classes):
         field = getattr(original, name, _UNSET)
         if field is not getattr(copy, name, _UNSET):  # an OSError prints a `filename2` that was set to None
