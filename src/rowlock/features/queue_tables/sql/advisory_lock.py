@@ -47,6 +47,7 @@ class AdvisoryLockedRows(LockedTable):
                 claimed.append(record)
                 if (record.suspect and skip.suspects is SuspectPolicy.ONE) or len(claimed) >= limit:
                     break
+        candidates.refresh_claim_columns(conn, db, self.queue, claimed)
         conn.commit()
         return claimed
 

@@ -404,6 +404,21 @@ UNREADABLE = Unreadable(None)
 """The placeholder payload of a row that can't be decoded."""
 
 
+def refresh_claim_columns(conn: Connection, db: SqlContext, queue: TableQueue, records: Sequence[Claimed]) -> None:
+    """Read what the claim has written into the records of a handler that takes the row.
+
+    Otherwise, a handler that saves the whole row, as `session.merge` does, would undo the claim and its attempt.
+    """
+    definition = queue.subscription._definition
+    if not definition.takes_row or definition.takes_instance:  # Django loads an instance after the claim
+        return
+    columns = [each for role in ("status", "attempt", "lease", "token") if (each := queue.column(role)) is not None]
+    rows = {record.id: record.payload for record in records if record.payload is not UNREADABLE}
+    if columns and rows:
+        for id_, *values in conn.execute(sa.select(queue.id, *columns).where(by_ids(db, queue, list(rows)))):
+            rows[id_].update(zip((column.name for column in columns), values, strict=True))
+
+
 def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: Any, key: str | None = None) -> Claimed:
     """Return the row as a claimed record. Its job and its queue have the subscription's name."""
     payload: Any = UNREADABLE

@@ -87,6 +87,7 @@ class LeasedRows:
                 claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now)._replace(leased_at=leased_at)
                 for row in rows
             ]
+            candidates.refresh_claim_columns(conn, db, self.queue, records)
 
             # Remember the rows before the commit, because its response may be lost.
             self._forget_ended()

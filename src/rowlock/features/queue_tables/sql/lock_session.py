@@ -17,6 +17,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
+from rowlock.features.queue_tables.sql.candidates import refresh_claim_columns
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.model.attempts.settlement import REFUSED_MS, Settlement, State, retry_later
@@ -184,6 +185,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             if not self.form.count_start(self.sync, self.db, id_):
                 return False
+            refresh_claim_columns(self.sync, self.db, self.form.queue, [self.records[id_]])
         self.sync.commit()
         return True
 

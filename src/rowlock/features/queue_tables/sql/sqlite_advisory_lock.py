@@ -54,10 +54,11 @@ class ProcessLockedRows:
                 ids = [row.rl_id for row in rows]
                 self.queue.claiming_ids = ids
                 conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
-        now = database_now(conn, db)
-        records = [
-            claimed_of(conn, self.queue, row, secrets.token_hex(16), now, key_of(self.queue, row)) for row in rows
-        ]
+            now = database_now(conn, db)
+            records = [
+                claimed_of(conn, self.queue, row, secrets.token_hex(16), now, key_of(self.queue, row)) for row in rows
+            ]
+            candidates.refresh_claim_columns(conn, db, self.queue, records)
         records = [record._replace(suspect=suspects[record.id]) for record in records]
         for record in records:
             if record.key is not None:
