@@ -57,6 +57,8 @@ class LockSession(HandlerTransaction):
         self.source: str | None = None
         """The source name in `start_log`, or None if starts aren't logged."""
         self.committed = False
+        self.found_changed_row = False
+        """Whether a handler's transaction couldn't settle a row, because another program had changed it."""
         self.broken = False
         """Whether the session can't be reused. It may already have lost its locks."""
         self.was_given_to_handler = False
@@ -236,6 +238,7 @@ class LockSession(HandlerTransaction):
         self._require_same()
         with self.form.queue.in_utc(self.sync, self.db):
             results = self.form.settle(self.sync, self.db, settlements)
+        self.found_changed_row = SettleResult.LOST in results
         self._note_ends(settlements)
         return results
 
