@@ -6,6 +6,7 @@ Django runs `on_delete` in Python. Its foreign keys in the database have no acti
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 from django.apps import apps
@@ -50,12 +51,18 @@ class DjangoOrm:
             raise StillReferenced from None
         return deleted.get(model._meta.label, 0)
 
-    def load(self, model: Any, field: str, ids: Sequence[Any]) -> list[Any]:
-        """Return the instances with these values in a unique field, in that order. Raises `DoesNotExist`."""
+    def load(self, model: Any, field: str, ids: Sequence[Any]) -> dict[Any, Any]:
+        """Return the instances by these values of a unique field. Raises `DoesNotExist` if all are missing."""
         # A manager may hide rows, and a router may send reads to a replica.
         rows = models.QuerySet[Any](model, using=self._alias)
         found = rows.in_bulk(ids, field_name=field) if len(ids) > 1 else {}
-        return [found[id_] if id_ in found else rows.get(**{field: id_}) for id_ in ids]
+        instances: dict[Any, Any] = {}
+        for id_ in ids:
+            with suppress(model.DoesNotExist):
+                instances[id_] = found[id_] if id_ in found else rows.get(**{field: id_})
+        if not instances:
+            raise model.DoesNotExist(f"No {model.__name__} has the {field} {ids[0]!r}. Its row was probably deleted.")
+        return instances
 
     def local_zone(self) -> str | None:
         """Return the zone of the times that Django stores without one, or None if there are none outside of UTC."""

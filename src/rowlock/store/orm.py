@@ -35,8 +35,8 @@ class Orm(Protocol):
         """Delete rows with the ORM's cascades and signals, inside `run`. Return how many. Raises `StillReferenced`."""
         ...
 
-    def load(self, model: Any, field: str, ids: Sequence[Any]) -> list[Any]:
-        """Return the instances with these values in a unique field, in that order. Raises if one is missing."""
+    def load(self, model: Any, field: str, ids: Sequence[Any]) -> dict[Any, Any]:
+        """Return the instances by these values of a unique field, in that order. Raises only if all are missing."""
         ...
 
     def local_zone(self) -> str | None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 from rowlock.errors import CorruptPayload
 from rowlock.features.queue_tables.model.claim_forms import (
@@ -19,7 +19,7 @@ from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
-from rowlock.model.attempts.outcomes import Dead, Retry
+from rowlock.model.attempts.outcomes import Dead, Retry, Snooze
 from rowlock.model.attempts.settlement import Blocked, End, Raised, Returned, Settlement, State, TimedOut, is_retried
 from rowlock.model.helpers.durations import whole_ms
 from rowlock.model.messages.error_text import causes
@@ -61,16 +61,39 @@ def _with_instances(
     model = subscription.table.model
     field = subscription.table._definition.roles["id"].key
 
-    def load(given: Any) -> Any:
+    def load(given: Any) -> dict[Any, Any]:
         assert db.orm is not None  # the start is refused otherwise
-        return db.orm.load(model, field, given) if subscription.batch_size else db.orm.load(model, field, [given])[0]
+        return db.orm.load(model, field, given if subscription.batch_size else [given])
+
+    def call_with(found: dict[Any, Any], context: Any) -> Any:
+        instances = list(found.values())
+        return call(instances if subscription.batch_size else instances[0], context)
+
+    def sync_call(given: Any, context: Any) -> Any:
+        found = load(given)
+        result = call_with(found, context)
+        return _for_whole_batch(result, given, found) if subscription.batch_size else result
 
     async def acall(given: Any, context: Any) -> Any:
         loading = db.on_framework_thread(lambda: load(given))
         assert loading is not None
-        return await call(await loading, context)
+        found = await loading
+        result = await call_with(found, context)
+        return _for_whole_batch(result, given, found) if subscription.batch_size else result
 
-    return acall if subscription._definition.is_async else lambda given, context: call(load(given), context)
+    return acall if subscription._definition.is_async else sync_call
+
+
+def _for_whole_batch(result: object, ids: Sequence[Any], found: Collection[Any]) -> object:
+    """Return a batch handler's result with outcomes for the rows that were deleted between the claim and the load.
+
+    These are snoozed. That writes nothing if a row is gone, and loses nothing if Django only couldn't see it.
+    """
+    if len(found) == len(ids) or not isinstance(result, list | None):
+        return result
+    outcomes = [None] * len(found) if result is None else cast("list[object]", result)
+    by_id = dict(zip(found, outcomes, strict=True))
+    return [by_id.get(id_, Snooze(0)) for id_ in ids]
 
 
 def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
