@@ -19,6 +19,7 @@ from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.candidates import refresh_claim_columns
 from rowlock.features.queue_tables.sql.dialects import table_dialect
+from rowlock.features.queue_tables.sql.row_errors import refusal_advice
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.model.attempts.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.model.messages.log import log
@@ -140,12 +141,13 @@ class LockSession(HandlerTransaction):
                 if not refused and not self.db.dialect.errors.is_transient(error):
                     log.warning(
                         "row %s (%r): the database refused to save its outcome '%s' (%s). Rowlock will try again in "
-                        "%g s. Check the table's constraints and triggers.",
+                        "%g s. %s",
                         settlement.id,
                         self.records[settlement.id].job,
                         settlement.outcome,
                         type(error).__name__,
                         REFUSED_MS / 1000,
+                        refusal_advice(self.form.queue),
                     )
                     to_write = retry_later(settlement)
                     refused = True

@@ -128,7 +128,17 @@ def log_skipped_row(queue: TableQueue, id_: Any, what: str, error: DBAPIError, s
     """Skip a row for a while in this process, and log why."""
     queue.delays.add(id_, seconds)
     log.warning(
-        "%s: the database refused to %s row %s (%s). Rowlock will try again in %g s. Check the constraints and "
-        "triggers of the queue table and of its dead-letter table, if any.",
-        *(queue.name, what, id_, type(error.orig).__name__, seconds),
+        "%s: the database refused to %s row %s (%s). Rowlock will try again in %g s. %s",
+        *(queue.name, what, id_, type(error.orig).__name__, seconds, refusal_advice(queue)),
+    )
+
+
+def refusal_advice(queue: TableQueue) -> str:
+    """Return what to check if the table has rejected a write."""
+    advice = "Check the constraints and triggers of the queue table and of its dead-letter table, if any."
+    if queue.description._definition.done_condition is not None:
+        return advice
+    return (
+        f"{advice} A done row is deleted, which fails if a foreign key refers to it. To keep done rows, set status= or "
+        "processed_at= in the QueueTable."
     )
