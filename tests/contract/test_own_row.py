@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import orm
 
-from rowlock import App, Context
+from rowlock import App, Context, Retry
 from rowlock.features.queue_tables.lock_sessions import waiters
 from rowlock.model.attempts.settlement import Returned
 from rowlock.store.types import Clock, SettleResult
@@ -118,6 +119,35 @@ async def test_what_a_handler_commits_to_its_row_stays(live: Live, form: str, fa
     await each_row_runs_once(live, mail)
 
 
+@pytest.mark.parametrize("form", ["advisory", "lease"])
+async def test_merging_the_instance_keeps_the_claim(live: Live, form: str) -> None:
+    # contract: Q14, Q4
+    roles = ["status", "attempt", *(["token"] if form == "lease" else [])]
+    mail = Queue(live, form, *roles, payload=False, extra=[sa.Column("note", sa.Text)])
+    runs: list[int] = []
+
+    class Mail:
+        note: str
+
+    def send(row: Mail, ctx: Context) -> None:
+        runs.append(ctx.attempt)
+        row.note = f"attempt {ctx.attempt}"
+        with orm.Session(live.store.engine()) as session:
+            session.merge(row)
+            session.commit()
+        if len(runs) == 1:
+            raise ConnectionError
+
+    orm.registry().map_imperatively(Mail, mail.table)
+    send.__annotations__["row"] = Mail
+    mail.subscribe(max_attempts=2, backoff=0.01)(send)
+    mail.add("", status="waiting")
+    async with live.worker():
+        await wait_until_async(lambda: len(live.told("settled") + live.told("lost")) >= 2)
+    assert runs == [1, 2]
+    assert [(row.status, row.note) for row in mail.rows()] == [("done", "attempt 2")]
+
+
 def test_a_handler_finishes_its_row_on_a_tests_connection(live: Live, engine: sa.Engine, form: str) -> None:
     # contract: Q14, X1
     mail = mail_table(live, form)
@@ -161,6 +191,76 @@ async def test_the_same_write_by_another_program_rolls_the_handler_back(
     assert {row.body: row.status for row in mail.rows()} == AFTERWARDS | {"stamps": "running"}
 
 
+@KINDS
+@SERVERS
+@pytest.mark.parametrize("form", ["advisory", "lease"])
+async def test_a_cancelled_row_costs_the_rest_of_its_batch_no_attempt(live: Live, form: str, is_async: bool) -> None:
+    # contract: Q14, L8
+    mail = mail_table(live, form)
+    effects = mail.make(sa.Table("effect", mail.metadata, sa.Column("id", sa.String(9))))
+
+    def act(connection: sa.Connection, bodies: list[str]) -> None:
+        connection.execute(effects.insert(), [{"id": body} for body in bodies])
+        mail.update(mail.table.c.body == "b", status="cancelled")
+
+    def send(bodies: list[str], ctx: Context) -> None:
+        act(ctx.connection, bodies)
+
+    async def asend(bodies: list[str], ctx: Context) -> None:
+        await ctx.aconnection.run_sync(act, bodies)
+
+    mail.subscribe(transactional=True, batch_size=3, max_attempts=1)(asend if is_async else send)
+    mail.add("a", "b", "c", status="waiting")
+    async with live.worker():
+        rows = await mail.until(lambda rows: not {"waiting", "running"} & {row.status for row in rows})
+    assert [row.status for row in rows] == ["done", "cancelled", "done"]
+    assert mail.rows(effects) == [("a",), ("c",)]
+
+
+async def test_a_savepoint_undoes_the_writes_for_one_row_of_a_batch(live: Live, form: str) -> None:
+    # contract: Q4, L8
+    mail = mail_table(live, form)
+    effects = mail.make(sa.Table("effect", mail.metadata, sa.Column("id", sa.String(20))))
+
+    @mail.subscribe(transactional=True, batch_size=2, max_attempts=2, backoff=0.01)
+    def charge(bodies: list[str], ctx: Context) -> list[Retry | None]:
+        outcomes: list[Retry | None] = []
+        for body in bodies:
+            ctx.connection.execute(effects.insert().values(id=f"{body} outside"))
+            try:
+                with ctx.connection.begin_nested():
+                    ctx.connection.execute(effects.insert().values(id=body))
+                    ctx.connection.execute(sa.text("SELECT 1" if body == "good" else "SELECT missing"))
+                outcomes.append(None)
+            except sa.exc.DBAPIError:
+                outcomes.append(Retry())
+        return outcomes
+
+    mail.add("good", "bad", status="waiting")
+    async with live.worker():
+        await mail.until(lambda rows: [row.status for row in rows] == ["done", "dead"])
+    assert Counter(row.id for row in mail.rows(effects)) == {"good": 1, "good outside": 1, "bad outside": 2}
+
+
+@SERVERS
+async def test_the_log_names_a_foreign_key_that_keeps_a_done_row(
+    live: Live, form: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: Q14
+    mail = Queue(live, form, "attempt")
+    child_table(mail)
+    mail.add("a")
+    mail.execute("INSERT INTO receipt VALUES (1)")
+
+    @mail.subscribe()
+    def send(body: str) -> None: ...
+
+    async with live.worker():
+        await wait_until_async(lambda: "the database refused" in caplog.text)
+    assert "foreign key" in caplog.text
+    assert "status=" in caplog.text
+
+
 def test_a_finished_row_keeps_its_lease_until_that_ends(live: Live) -> None:
     # contract: Q14, L1
     mail = mail_table(live, "lease")
@@ -190,6 +290,8 @@ async def test_the_log_blames_nobody_for_a_deleted_row(live: Live, caplog: pytes
         await wait_until_async(lambda: live.told("lost"))
     assert "the row was changed or deleted" in caplog.text
     assert "somebody" not in caplog.text
+    assert "If the row is still open, another worker" in caplog.text
+    assert "update_fields" in caplog.text
 
 
 @SERVERS

@@ -126,6 +126,38 @@ with app.worker_thread():
 assert sorted(texts()) == sorted(runs) and set(runs.values()) == {3}, (texts(), runs)
 """
 
+DELETED_BEFORE_THE_LOAD = """
+from rowlock import Dead
+from rowlock.django.model_tables import DjangoOrm
+
+load = DjangoOrm.load
+
+def delete_and_load(self, model, field, ids):
+    model.objects.filter(body="gone").delete()
+    return load(self, model, field, ids)
+
+DjangoOrm.load = delete_and_load
+Plain, Each = mail_model("Plain", rank=models.IntegerField()), mail_model("Each", rank=models.IntegerField())
+for Mail in (Plain, Each):
+    for rank, body in enumerate(["first", "gone", "bad", "last"]):
+        Mail.objects.create(body=body, rank=rank)
+
+@app.subscribe(queue(Plain, status="status", priority="rank"), batch_size=4, max_attempts=1)
+def send(mails: list[Plain]) -> None:
+    runs.update(mail.body for mail in mails)
+
+@app.subscribe(queue(Each, status="status", priority="rank"), batch_size=4, max_attempts=1)
+async def answer_each(mails: list[Each]):
+    runs.update(mail.body for mail in mails)
+    return [Dead("no") if mail.body == "bad" else None for mail in mails]
+
+statuses = lambda Mail: list(Mail.objects.order_by("rank").values_list("status", flat=True))
+with app.worker_thread():
+    wait_until(lambda: {*statuses(Plain), *statuses(Each)} <= {"done", "dead"})
+assert (statuses(Plain), statuses(Each)) == (["done"] * 3, ["done", "dead", "done"]), (statuses(Plain), statuses(Each))
+assert runs == {"first": 2, "bad": 2, "last": 2}, runs
+"""
+
 REFUSALS = """
 from rowlock.features.queue_tables.checks import subscription_findings
 from rowlock import JobGroup
@@ -220,6 +252,12 @@ def test_handlers_take_payloads_and_instances(database: Database, driver: str, t
 def test_a_transaction_includes_the_orms_writes(database: Database, driver: str, tmp_path: Path) -> None:
     # contract: Q15, Q14, L8
     Site(tmp_path, database.url, driver).run(MODELS + TRANSACTIONAL, migrate=True)
+
+
+@pytest.mark.sql("postgresql")
+def test_a_batch_runs_without_a_row_that_was_deleted_after_its_claim(database: Database, tmp_path: Path) -> None:
+    # contract: Q15, Q4
+    Site(tmp_path, database.url).run(MODELS + DELETED_BEFORE_THE_LOAD, migrate=True)
 
 
 @pytest.mark.sql("postgresql")
