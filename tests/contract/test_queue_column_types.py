@@ -254,7 +254,8 @@ async def test_a_table_without_payload_passes_the_row_to_the_handler(live: Live,
     async with live.worker():
         await queue.until(lambda rows: not rows and not read(unsent))
     answers = read(sa.select(Letter.to, Letter.tries).order_by(Letter.to))
-    assert sorted(seen) == [("a", 0), ("b", 0), ("c", 0)]
+    counted = 0 if form == "row lock" else 1  # the row has what its claim has written
+    assert sorted(seen) == [("a", counted), ("b", counted), ("c", counted)]
     assert answers == [("a", 1), ("answer to a", 0), ("answer to b", 0), ("answer to c", 0), ("b", 1), ("c", 1)]
     assert [(row["id"], row["to"]) for row in others] == [(1, "1"), (2, "2"), (3, "3")]
     assert set(others[0]) == {column.name for column in queue.table.c}

@@ -158,6 +158,46 @@ assert (statuses(Plain), statuses(Each)) == (["done"] * 3, ["done", "dead", "don
 assert runs == {"first": 2, "bad": 2, "last": 2}, runs
 """
 
+ADVICE = """
+from django.db import transaction
+from rowlock import Retry, Snooze
+
+Charged, Own, Later = mail_model("Charged"), mail_model("Own"), mail_model("Later")
+for to in ("good", "bad"):
+    Charged.objects.create(body={"to": to})
+Own.objects.create(body={"to": "own"})
+Later.objects.create()
+charges = queue(Charged, "lease", payload="body", status="status")
+
+@app.subscribe(charges, transactional=True, batch_size=2, max_attempts=2, timeout=20)
+def charge_each_in_a_savepoint(bodies: list[Body]):
+    outcomes = []
+    for body in bodies:
+        try:
+            with transaction.atomic():
+                Note.objects.create(text=body.to)
+                if body.to == "bad":
+                    raise ConnectionError
+            outcomes.append(None)
+        except ConnectionError:
+            outcomes.append(Retry())
+    return outcomes
+
+@app.subscribe(queue(Own, payload="body", status="status"))
+def write_under_an_advisory_lock(body: Body) -> None:
+    Own.objects.update(receipt="ok")
+
+@app.subscribe(queue(Later, status="status"))
+def postpone(mail: Later) -> None:
+    raise Snooze("1h")
+
+with app.worker_thread():
+    wait_until(lambda: sorted(Charged.objects.values_list("status", flat=True)) == ["dead", "done"])
+    wait_until(lambda: Own.objects.filter(status="done", receipt="ok").exists())
+    wait_until(lambda: Later.objects.filter(status="waiting", due__isnull=False, tries=1).exists())
+assert texts() == ["good"], texts()
+"""
+
 REFUSALS = """
 from rowlock.features.queue_tables.checks import subscription_findings
 from rowlock import JobGroup
@@ -258,6 +298,12 @@ def test_a_transaction_includes_the_orms_writes(database: Database, driver: str,
 def test_a_batch_runs_without_a_row_that_was_deleted_after_its_claim(database: Database, tmp_path: Path) -> None:
     # contract: Q15, Q4
     Site(tmp_path, database.url).run(MODELS + DELETED_BEFORE_THE_LOAD, migrate=True)
+
+
+@pytest.mark.sql("postgresql")
+def test_the_advice_of_the_guide_and_the_log_works(database: Database, tmp_path: Path) -> None:
+    # contract: Q15, Q14, Q4
+    Site(tmp_path, database.url).run(MODELS + ADVICE, migrate=True)
 
 
 @pytest.mark.sql("postgresql")

@@ -413,7 +413,7 @@ def refresh_claim_columns(conn: Connection, db: SqlContext, queue: TableQueue, r
     if not definition.takes_row or definition.takes_instance:  # Django loads an instance after the claim
         return
     columns = [each for role in ("status", "attempt", "lease", "token") if (each := queue.column(role)) is not None]
-    rows = {record.id: record.payload for record in records if record.payload is not UNREADABLE}
+    rows: dict[Any, Any] = {record.id: record.payload for record in records if record.payload is not UNREADABLE}
     if columns and rows:
         for id_, *values in conn.execute(sa.select(queue.id, *columns).where(by_ids(db, queue, list(rows)))):
             rows[id_].update(zip((column.name for column in columns), values, strict=True))

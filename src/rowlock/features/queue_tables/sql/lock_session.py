@@ -189,7 +189,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             if not self.form.count_start(self.sync, self.db, id_):
                 return False
-            refresh_claim_columns(self.sync, self.db, self.form.queue, [self.records[id_]])
+            refresh_claim_columns(self.sync, self.db, self.form.queue, list(self.records.values()))
         self.sync.commit()
         return True
 
