@@ -17,7 +17,9 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
+from rowlock.features.queue_tables.sql.candidates import refresh_claim_columns
 from rowlock.features.queue_tables.sql.dialects import table_dialect
+from rowlock.features.queue_tables.sql.row_errors import refusal_advice
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
 from rowlock.model.attempts.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.model.messages.log import log
@@ -56,6 +58,8 @@ class LockSession(HandlerTransaction):
         self.source: str | None = None
         """The source name in `start_log`, or None if starts aren't logged."""
         self.committed = False
+        self.found_changed_row = False
+        """Whether a handler's transaction couldn't settle a row, because another program had changed it."""
         self.broken = False
         """Whether the session can't be reused. It may already have lost its locks."""
         self.was_given_to_handler = False
@@ -137,12 +141,13 @@ class LockSession(HandlerTransaction):
                 if not refused and not self.db.dialect.errors.is_transient(error):
                     log.warning(
                         "row %s (%r): the database refused to save its outcome '%s' (%s). Rowlock will try again in "
-                        "%g s. Check the table's constraints and triggers.",
+                        "%g s. %s",
                         settlement.id,
                         self.records[settlement.id].job,
                         settlement.outcome,
                         type(error).__name__,
                         REFUSED_MS / 1000,
+                        refusal_advice(self.form.queue),
                     )
                     to_write = retry_later(settlement)
                     refused = True
@@ -184,6 +189,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             if not self.form.count_start(self.sync, self.db, id_):
                 return False
+            refresh_claim_columns(self.sync, self.db, self.form.queue, list(self.records.values()))
         self.sync.commit()
         return True
 
@@ -234,6 +240,7 @@ class LockSession(HandlerTransaction):
         self._require_same()
         with self.form.queue.in_utc(self.sync, self.db):
             results = self.form.settle(self.sync, self.db, settlements)
+        self.found_changed_row = SettleResult.LOST in results
         self._note_ends(settlements)
         return results
 
