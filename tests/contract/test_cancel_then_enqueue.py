@@ -454,7 +454,7 @@ def test_django_refuses_the_canceller(database: Database, driver: str, tmp_path:
         now[0] += timedelta(minutes=1)
         client = Client()
         client.force_login(User.objects.create_superuser("ada"))
-        client.post("/admin/rowlock/job/", {"action": "cancel", "id": old})
+        client.post("/admin/rowlock/job/", {"action": "cancel", "id": app.jobs.get(old).id})
         assert "ada" in app.audit.list().items[0].by
         assert not is_refused()
     """

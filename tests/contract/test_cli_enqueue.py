@@ -301,7 +301,6 @@ def test_a_debounced_django_task_says_so_and_refuses_to_wait(database: Database,
         import io, json
         from contextlib import suppress
         from django.core.management import CommandError
-        from rowlock.django.result_ids import result_id
 
         def enqueue(version, *options):
             out, arguments = io.StringIO(), json.dumps({"doc": 7, "version": version})
