@@ -265,8 +265,9 @@ def test_the_timeout_counts_from_the_last_step_and_a_stop_spends_no_attempt(shop
                 ctx._backend.stop = Stop(StopLevel.ASKED)  # as a shutdown does
 
     assert (shop.run(order.enqueue(20).id), shop.calls) == ("succeeded", ["top", "top"])
-    assert shop.run(late := order.enqueue(31).id) == "dead"
-    assert shop.t.jobs.get(late).category == "timed_out"
+    assert shop.run(order.enqueue(31).id) == "succeeded"  # within the overrun
+    assert shop.run(hung := order.enqueue(91).id) == "dead"
+    assert shop.t.jobs.get(hung).category == "timed_out"
 
 
 def test_an_attempt_that_has_lost_its_job_saves_nothing(shop: Shop) -> None:  # contract: U4

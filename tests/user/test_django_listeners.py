@@ -162,3 +162,32 @@ def test_a_receiver_that_hangs_is_reported_and_keeps_few_results(database: Datab
     output = Site(tmp_path, database.url, settings=settings).run(HANGING_RECEIVER, migrate=True)
     for words in ("hasn't returned", "is 3 events behind, so it misses", "missed 5 events"):
         assert any(words in line and "task_finished" in line for line in output.splitlines()), output
+
+
+WAITING_SIGNALS = """
+import threading
+from django.db import connection
+from rowlock.django.compat import signals
+from rowlock.worker.state import failure_listeners
+
+failure_listeners.TURN_S = 60
+all_have_run, sessions = threading.Event(), []
+
+def note_session(**_):
+    all_have_run.wait(60)
+    connection.ensure_connection()
+    sessions.append(connection.connection)
+
+signals.task_finished.connect(note_session)
+for number in range(10):
+    tasks.write.enqueue(str(number))
+with app.worker_thread():
+    wait_until(lambda: app.metrics()["rowlock_settled"].value() == 10, 60)
+    all_have_run.set()
+assert len(sessions) == 10 and len(set(map(id, sessions))) <= 2
+"""
+
+
+def test_signals_that_have_waited_share_a_connection(database: Database, tmp_path: Path) -> None:
+    # contract: G1
+    Site(tmp_path, database.url, settings=SETTINGS).run(WAITING_SIGNALS, migrate=True)

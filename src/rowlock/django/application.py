@@ -62,7 +62,8 @@ class DjangoApp(App):
         self._schedules.timezone = lambda: str(get_default_timezone())  # Django's own name for Etc/GMT+8 is "-08"
         self._results = _DrainingResults(self)
         self.middleware(self._django_connections)
-        self._hooks.listener_scopes.append(self._sync_attempt)
+        self._hooks.listener_scopes.append(transaction_guard)
+        self._hooks.listener_connections = lambda: self.database.attempt_scope()  # noqa: PLW0108 - the database can change
         self._hooks.advice = _advice_for_hook
         for event in ("settled", "lost"):
             self.on(event)(self._runner.on_event)

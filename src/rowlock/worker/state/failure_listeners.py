@@ -106,13 +106,16 @@ class _Lane:
         self._log_dropped()
 
     def _call_waiting(self) -> None:
+        """Call the listener for one turn. A failure ends the turn, because it may have broken a connection."""
         until = monotonic() + TURN_S
-        with suppress(IndexError):  # no event is left, or `close` has dropped them
-            while monotonic() < until:
-                self._context.copy().run(self._call, self._events[0])
+        with self._hooks.listener_connections(), suppress(IndexError):  # no event is left, or `close` has dropped them
+            while True:
+                has_succeeded = self._context.copy().run(self._call, self._events[0])
                 self._events.popleft()
+                if not has_succeeded or monotonic() >= until:
+                    return
 
-    def _call(self, event: Event) -> None:
+    def _call(self, event: Event) -> bool:
         try:
             with ExitStack() as scopes:
                 scopes.enter_context(current_schema(self._hooks.schemas.get(event.database)))
@@ -123,6 +126,8 @@ class _Lane:
             # Unlike with other hooks, each failure is logged. It may be the only trace of a mail that wasn't sent.
             label = job_label(event.id, event.job, event.database, event.is_row)
             log_failure(error, "%s: the listener %s of %r failed", label, self._name, event.name, from_handler=True)
+            return False
+        return True
 
     def _warn_of_hang(self) -> None:
         self.hangs = True
