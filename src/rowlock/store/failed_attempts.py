@@ -101,8 +101,11 @@ def save_lost(conn: Connection, db: SqlContext, tokens: Mapping[int, str]) -> se
     """
     if not tokens:
         return set()
-    c = schema.attempt.c
-    timed_out = set(conn.scalars(select(c.token).where(c.job_id.in_(tokens), c.outcome == "timed_out")))
+    statement = uncached(
+        f"SELECT token FROM rowlock_attempt {db.dialect.force_index('rowlock_attempt_job_id')}"
+        f" WHERE job_id {db.dialect.in_ids(list(tokens))} AND outcome = 'timed_out'"
+    )
+    timed_out = set(conn.scalars(statement))
     lost = [id_ for id_, token in tokens.items() if token not in timed_out]
     save(conn, db, lost, LOST)
     return set(lost)
