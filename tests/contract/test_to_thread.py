@@ -24,7 +24,7 @@ only_logic = pytest.mark.databases("sqlite", reason="R3: a worker's threads don'
 
 
 class Bank(Live):
-    """A worker on a loop of its own, and a bank that answers no call until it is told to."""
+    """A worker on a loop of its own, and a bank that answers no call until the test sets `answers`."""
 
     def __init__(self, app_factory: Callable[..., App], database: Database) -> None:
         super().__init__(app_factory, database, workers=4)
