@@ -46,6 +46,7 @@ class _Link:
         self.requests_left = math.inf
         """At 0, this connection is abandoned."""
         self.is_abandoned = False
+        self.is_counted = False
         self._prepared: dict[bytes, bytes] = {}
 
     def executed(self, data: bytes) -> bytes:
@@ -112,6 +113,8 @@ class Proxy:
         self.cut = Signal("the proxy cut a connection")
         self.requests = 0
         """How many chunks the clients have sent. For short statements, that is the number of round trips."""
+        self.counts_from = b""
+        """A connection counts in `requests` once it has sent these bytes."""
         self.logins = 0
         """How many connections the clients have opened, including those that were reset at once."""
         self.request_rate = math.inf
@@ -318,7 +321,8 @@ class Proxy:
             if hide_tls and data == SSL_REQUEST:
                 _write(link.client, b"N")
                 continue
-            self.requests += 1
+            link.is_counted = link.is_counted or self.counts_from in data
+            self.requests += link.is_counted
             if self._stall_at is not None and self._stall_at in data:
                 self._flowing.clear()
                 self.cut.set()
