@@ -30,6 +30,11 @@ def show_tracebacks() -> None:
     _Debug.on = True
 
 
+def shows_tracebacks() -> bool:
+    """Return whether the command was started with `--debug`."""
+    return _Debug.on
+
+
 def exit_on_error(command: Callable[P, T]) -> Callable[P, T]:
     """Wrap a command so that every error ends it with a message and exit code 1."""
 
