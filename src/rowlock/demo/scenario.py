@@ -56,7 +56,7 @@ class Scenario:
             self._wait(lambda: self._published() == len(read), "every article to be published")
             self.screen.happened(f"{len(read)} of {len(read)} articles published")
             self._wait_for_success(newsroom.front_page.using(key="front page").enqueue().id)
-            code = survivor.drain()
+            code = survivor.drain(LONGEST_S)
             self.screen.happened(f"front page written; {survivor.name} drained on SIGTERM, exit code {code}")
             self.screen.heading("What the tables say")
             found = list(
