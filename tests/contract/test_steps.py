@@ -813,6 +813,20 @@ def test_an_attempt_reads_the_children_of_all_its_steps_together(shop: Shop, mon
     assert (order.result(id), members.call_count) == ([1, 2, 3, 4], 4)
 
 
+def test_each_child_is_read_with_its_own_result_type(shop: Shop) -> None:  # contract: U10
+    @shop.job(keep_result="1h")
+    def count() -> int:
+        return 7
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        day, number = ctx.children("c", [shop.day.prepare(1), count.prepare()])
+        shop.calls.append((day.day, number))
+
+    assert shop.run(order.enqueue().id) == "succeeded"
+    assert shop.calls[-1] == (1, 7)
+
+
 @pytest.mark.sql
 def test_every_end_of_a_child_wakes_the_parent(shop: Shop) -> None:  # contract: U10, U14
     t, late = shop.t, shop.day.using(delay="1h")
