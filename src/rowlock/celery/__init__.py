@@ -1,4 +1,7 @@
-"""Keep your Celery tasks, and let Rowlock be their broker. Needs `rowlock[celery]`."""
+"""Keep your Celery tasks, and let Rowlock be their broker. Needs `rowlock[celery]`.
+
+`adapter.py` explains the design.
+"""
 
 from __future__ import annotations
 

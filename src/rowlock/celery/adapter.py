@@ -1,4 +1,18 @@
-"""Connects one Celery application to one Rowlock application."""
+"""Connects one Celery application to one Rowlock application.
+
+The adapter replaces only the broker. Running the tasks in Rowlock's own worker would be simpler, but they rely on
+Celery's pools, signals and time limits. So Celery publishes to a kombu transport, which enqueues the message as a job,
+on the caller's thread. `celery worker` runs it as a *host* (`worker/host.py`). Celery has the pool, and Rowlock's
+worker claims, renews and settles. A task passes through these processes:
+
+- The sidecar (`sidecar.py`) runs Rowlock's worker. The job's handler (`runner.py`) sends the message through a pipe.
+- Celery's main process has a bootstep (`worker.py`), which starts the sidecar, passes its messages to Celery's
+  consumer, and wraps the pool's callbacks.
+- A child of the pool calls Celery's tracer, and finds out how the task has ended (`tracing.py`).
+
+This folder uses only Rowlock's public names, including those in `adapters.py`, and a test checks that. `internals.py`
+lists the private names of Celery that it needs.
+"""
 
 from __future__ import annotations
 

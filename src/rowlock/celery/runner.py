@@ -1,4 +1,11 @@
-"""The handler of each task's job. It decides whether the task may start, and what its end means for the job."""
+"""The handler of each task's job. It decides whether the task may start, and what its end means for the job.
+
+Under `celery worker`, it runs on a thread of the sidecar, and waits there while Celery's pool runs the task.
+
+An ordinary handler is stopped when it loses its lease, because another worker will repeat it. But Celery starts some
+tasks at most once, so nobody would repeat those. On its last allowed start, a task therefore keeps running
+(`outlast_lease`), and the renewer claims its job again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Calls Celery's tracer in a process or a thread of its pool, and finds out how the task has ended."""
+"""Calls Celery's tracer in a process or a thread of its pool, and finds out how the task has ended.
+
+A task can change any global of its process. So `in_pool` finds its bootstep by an id that comes with the task, and the
+database's address is fixed before the first task.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Pass the attachments of attempts to the features that store them."""
+"""Pass the attachments of attempts to the features that store them.
+
+An attempt that has lost its job must not overwrite the data of the next attempt. So it doesn't write directly. It
+creates an `Attachment`, and the core checks the token before it calls the feature's `save`. There are two ways:
+
+- With the settlement, as the outcome `AckWith`. It commits together with the success, or not at all. Results use this.
+- During the attempt, through `ContextBackend.attach`. The latest one is written once a second by `save_if_current`, so
+  a crash can lose it. Progress uses this.
+"""
 
 from __future__ import annotations
 

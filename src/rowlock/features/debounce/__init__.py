@@ -1,1 +1,1 @@
-"""Debounce: calls with the same key become one run, with the last arguments. See `contributing/sql.md`."""
+"""Debounce: calls with the same key become one run, with the last arguments."""

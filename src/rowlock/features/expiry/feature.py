@@ -1,4 +1,12 @@
-"""Connects expiry to the core. The claim itself skips expired jobs, so none starts while it awaits cancellation."""
+"""Connects expiry to the core.
+
+The claim itself skips expired jobs, so none starts late, however far behind this feature is. `Expirer`, on the worker's
+event loop, only ends them. It cancels a pending job, or begins the compensations of a saga that has missed its
+deadline. The claim can't do that, because it never reads jobs that are on hold or in a paused queue.
+
+Workers don't coordinate their expirers. Each skips locked rows, and checks a job again under its lock, because the job
+may have been claimed or been given more time.
+"""
 
 from __future__ import annotations
 
