@@ -1,4 +1,4 @@
-"""The example feature of ARCHITECTURE.md works in a copy of the package."""
+"""The example feature of contributing/add-a-feature.md works in a copy of the package."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from support.edits import ROOT, apply_example
 
 @pytest.mark.rest
 def test_the_example_feature_gets_its_table_command_and_retention(tmp_path: Path) -> None:
-    apply_example("ARCHITECTURE.md", shutil.copytree(ROOT / "src" / "rowlock", tmp_path / "rowlock"))
+    apply_example("contributing/add-a-feature.md", shutil.copytree(ROOT / "src" / "rowlock", tmp_path / "rowlock"))
     (tmp_path / "shop.py").write_text("import rowlock\napp = rowlock.App('sqlite:///jobs.db')\n")
 
     def rowlock(*arguments: str) -> str:
