@@ -347,12 +347,8 @@ def test_nothing_of_the_library_unpickles_or_evaluates() -> None:
 
 
 @pytest.mark.databases("mariadb", "mysql", reason="only their drivers send a ROLLBACK outside a transaction")
-async def test_an_enqueue_is_one_statement(
-    app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_enqueue_is_one_statement(app: App, send: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rowlock.store.connections.pool.IDLE_BEFORE_CHECK", 3600)  # a check is a statement, too
-    if not hasattr(engine.dialect, "skip_autocommit_rollback"):
-        pytest.skip("needs SQLAlchemy 2.0.43")
 
     def statements(conn: sa.Connection, _db: object) -> int:
         return int(conn.exec_driver_sql("SHOW SESSION STATUS LIKE 'Questions'").one()[1])

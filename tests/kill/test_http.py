@@ -42,6 +42,9 @@ async def life(receive, send):
     note("down")
     await send({"type": "lifespan.shutdown.complete"})
 
+def factory():
+    return api
+
 def program():
     return next(module.app for name, module in list(sys.modules.items()) if name.startswith("app_"))
 

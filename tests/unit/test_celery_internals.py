@@ -20,7 +20,7 @@ FOLDER = Path(internals.__file__).parent
 ROOT = Path(__file__).parents[2]
 LISTED = {name for names in internals.INTERNALS.values() for name in names.split()}
 CODE = [path.read_text() for path in FOLDER.glob("*.py") if path.name != "internals.py"]
-NOT_CELERYS = {"_exit", "_get_running_loop", "_getframe", "_replace", "producer"}  # the last is in a `threading.local`
+NOT_CELERYS = {"_exit", "_getframe", "_replace", "producer"}  # the last is in a `threading.local`
 
 
 def is_private(name: object) -> bool:

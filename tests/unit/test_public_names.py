@@ -80,7 +80,7 @@ def test_the_celery_adapter_uses_only_public_names() -> None:
     # contract: Y6
     public_modules = ("rowlock", "rowlock.adapters", "rowlock.django", "rowlock.errors", "rowlock.types")
     of_others = {name for names in INTERNALS.values() for name in names.split()}
-    of_others |= {"_get_running_loop", "_exit", "_getframe", "_replace"}  # the standard library's
+    of_others |= {"_exit", "_getframe", "_replace"}  # the standard library's
     nodes = [
         node for path in (ROOT / "src/rowlock/celery").glob("*.py") for node in ast.walk(ast.parse(path.read_bytes()))
     ]
