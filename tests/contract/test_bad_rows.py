@@ -217,7 +217,7 @@ def test_bad_values_in_every_column_stop_nothing(  # contract: W7
 
     try:
         look()
-        shop.live.store.version_sets.clear()  # as in a new process
+        shop.live.store.claim_cache.version_sets.clear()  # as in a new process
         shop.run_until(shop.use_everything("healthy"))
         monkeypatch.setitem(sys.modules, "bad_rows", SimpleNamespace(app=shop.app))
         with commands(capsys, tmp_path) as cli:

@@ -35,7 +35,7 @@ async def test_a_freed_lock_causes_a_claim_only_if_a_job_waits(
     first, second = locked.enqueue(), locked.using(delay="1h").enqueue()
     async with live.worker():
         await signals["started"].wait_async()
-        live.store.pause_wait_list_polls("default", 3600)  # as the next poll does, which finds no wait list
+        live.store.claim_cache.pause_wait_list_polls("default", 3600)  # as a poll does that finds no wait list
         if is_wanted:
             row = live.row(first)
             parked = wait_list_of("default", row.job, row.fingerprint, "door", None)

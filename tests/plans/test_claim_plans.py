@@ -59,7 +59,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         source = JobLeases(jobs.scope(queue, jobs=names))
         crowd(jobs, queue, in_front)
         jobs.db.run(source.peek)  # stores the version set
-        jobs.db.skip_wait_lists_until.clear()
+        jobs.db.claim_cache._skip_wait_lists_until.clear()
         idle = cost(jobs, source.peek)
         assert not idle[0].answer.due
         [first] = jobs.add(queue=queue, job=names[-1])

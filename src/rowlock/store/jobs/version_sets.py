@@ -28,7 +28,7 @@ def is_check_due(db: SqlContext, checked_at: datetime | None, host_now: datetime
 def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     """Store the worker's job versions if they are missing, stale or damaged. This looks only when a check is due."""
     host_now = db.clock.host_now()
-    if not is_check_due(db, db.version_sets.get(versions.id), host_now):
+    if not is_check_due(db, db.claim_cache.version_sets.get(versions.id), host_now):
         return
     c = schema.version_set.c
     # The host's clock is exact enough for an age in days.
@@ -44,7 +44,7 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
         _store(conn, db, versions)
         if db.in_transaction(conn):  # the write may still be rolled back, so check again next time
             return
-    db.confirm_version_set(versions.id, host_now)
+    db.claim_cache.version_sets[versions.id] = host_now
 
 
 def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
