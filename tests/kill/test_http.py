@@ -147,6 +147,12 @@ def test_mode_all_serves_and_drains_http_and_jobs(site: Callable[..., Any], engi
     assert Table(engine).states() == {"succeeded": 1, "pending": 1}
 
 
+@mostly_slow("sqlite")
+def test_a_factory_may_create_the_application(site: Callable[..., Any], dialect: str) -> None:
+    worker = site("api", api="factory").start().ready()
+    assert Request(worker).ended() == 200
+
+
 # contract: K6
 @mostly_slow("sqlite")
 def test_the_application_closes_what_it_opened_after_the_last_attempt(site: Callable[..., Any], dialect: str) -> None:

@@ -18,11 +18,13 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+from sqlalchemy.ext.automap import automap_base
+from sqlalchemy.ext.declarative import DeferredReflection
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 import rowlock.errors as err
 from rowlock.model.payload.codec import wire_type
-from rowlock.model.payload.model_id import Id, Secret
+from rowlock.model.payload.model_id import Id, Secret, is_mapped
 
 T = TypeVar("T")
 WHERE = "job news.publish"
@@ -377,3 +379,17 @@ def test_no_refusal_shows_the_value() -> None:  # contract: S6
             wire_type(holder, where=WHERE).encode(holder(x, y))
         assert "s3cr3t" not in str(caught.value)
         assert caught.value.__suppress_context__
+
+
+def test_a_class_counts_as_mapped_before_its_table_is_reflected() -> None:
+    class Later(DeclarativeBase):
+        pass
+
+    class Reflected(DeferredReflection, Later):
+        __tablename__ = "reflected"
+
+    class Automapped(automap_base()):
+        __tablename__ = "automapped"
+
+    assert is_mapped(Reflected)
+    assert is_mapped(Automapped)
