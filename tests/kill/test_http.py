@@ -42,6 +42,9 @@ async def life(receive, send):
     note("down")
     await send({"type": "lifespan.shutdown.complete"})
 
+def factory():
+    return api
+
 def program():
     return next(module.app for name, module in list(sys.modules.items()) if name.startswith("app_"))
 
@@ -142,6 +145,12 @@ def test_mode_all_serves_and_drains_http_and_jobs(site: Callable[..., Any], engi
     assert worker.wait() == 0
     assert len(kit.effects("down")) == 1
     assert Table(engine).states() == {"succeeded": 1, "pending": 1}
+
+
+@mostly_slow("sqlite")
+def test_a_factory_may_create_the_application(site: Callable[..., Any], dialect: str) -> None:
+    worker = site("api", api="factory").start().ready()
+    assert Request(worker).ended() == 200
 
 
 # contract: K6
