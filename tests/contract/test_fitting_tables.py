@@ -274,7 +274,7 @@ def test_only_the_tenant_schema_that_does_not_fit_is_left_alone(
     app_factory: AppFactory, database: Database, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
     # contract: S1 V4
-    monkeypatch.setattr("rowlock.worker.background_service.VERIFY_S", 0.0)
+    monkeypatch.setattr("rowlock.worker.runtime.query_limiter.VERIFY_S", 0.0)
     shop = Shop(app := app_factory(settings=settings(database, schemas=["odd", "fine"], auto_migrate=False)))
     odd, is_breaking = app.databases["default.odd"], change == "breaking migration"
     upgrade(app.databases["default.fine"], breaking=False)

@@ -23,9 +23,9 @@ import sqlalchemy as sa
 from rowlock import App, Context, Every
 from rowlock.cli.logs import TextFormatter
 from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused, WrongDatabase
+from rowlock.store.wakeups import THROTTLED_S
 from rowlock.testing import TestApp
 from rowlock.worker.claim import slot_pool
-from rowlock.worker.claim.producer import THROTTLED_S
 from rowlock.worker.maintenance.tenant_poller import GroupPoller
 from support.cli import commands
 from support.databases import Database

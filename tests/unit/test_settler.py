@@ -39,7 +39,7 @@ async def settling(**answers: Any) -> AsyncIterator[tuple[SlotsHarness, Settler]
     harness = SlotsHarness(jobs, db=db, slots=1000)
     harness.job = works
     source: Any = JobLeases(harness.registry.scope("default"))
-    settler = Settler(db, harness.service_health("settler"), source)
+    settler = Settler(db, harness.service_health("settler"), source, on_written=lambda: None)
     harness.settler = harness.slots.settler = settler
     beat = harness.health.beat("settler")
     task = asyncio.create_task(supervised(settler.run, beat, harness.stuck.append))
@@ -232,7 +232,7 @@ class ByHand:
         self.db: Any = ScriptedDatabase(settle=self._settle)
         self.job, self.harness = works, SlotsHarness(jobs, db=self.db)
         self.source: Any = JobLeases(self.harness.registry.scope("default"))
-        self.settler = Settler(self.db, self.harness.service_health("settler"), self.source)
+        self.settler = Settler(self.db, self.harness.service_health("settler"), self.source, on_written=lambda: None)
         self.settler.expect_claim(self.harness.slots, expected=True)
         self.results: dict[int, SettleResult] = {}
         self.writes: list[tuple[list[int], bool]] = []

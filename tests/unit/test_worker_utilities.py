@@ -139,15 +139,14 @@ def test_deadlocks_are_logged_only_after_three_in_a_row(caplog: pytest.LogCaptur
 
 def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     """contract: K2"""
-    calls = list[int]()
-    outage = Outage(ScriptedDatabase(), Events(Hooks()))  # type: ignore[arg-type]
-    outage.on_recovery = lambda: calls.append(1)
+    owner = Mock()
+    outage = Outage(ScriptedDatabase(), Events(Hooks()), owner=owner)  # type: ignore[arg-type]
     health = Health()
     claim, settle = (ServiceHealth(outage, health.beat(name)) for name in ("claim", "settle"))
     claim.failed(OSError())
     settle.failed(OSError())
     settle.worked()
-    assert calls == [1]
+    assert owner.on_recovery.call_count == 1
 
 
 def test_connections_are_replaced_after_an_outage_only_if_the_server_was_read_only() -> None:
@@ -340,7 +339,9 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     for unknown_ms, pace_s in ((3_600_000, 60.0), (604_800_000, 60.0), (0, 60.0), (30_000, 10.0)):
         db.calls.clear()
         guard = ServiceHealth(outage, Health().beat("announcer"))
-        announcer = Announcer(registry, guard, Events(Hooks()), unknown_ms=unknown_ms, poll_s=0.25)
+        announcer = Announcer(
+            registry, guard, Events(Hooks()), unknown_ms=unknown_ms, poll_s=0.25, on_learned=Mock(), on_limits=Mock()
+        )
         for passed in (0.0, pace_s * 0.9, pace_s * 0.1, pace_s * 0.5, pace_s * 0.5):
             clock[0] += passed
             await announcer.work()

@@ -69,8 +69,12 @@ class Consumer(Protocol):
         resources: WorkerResources,
         transactions: TransactionSlots,
         health: Callable[[str], ServiceHealth],
+        has_tried_heartbeat: Callable[[], bool],
     ) -> ConsumerServices:
-        """Create the consumer's services with the given concurrency. `health` registers a service in `app.health()`."""
+        """Create the consumer's services with the given concurrency.
+
+        `health` registers a service in `app.health()`. `has_tried_heartbeat` is for the producers.
+        """
         ...
 
 

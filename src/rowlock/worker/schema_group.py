@@ -1,4 +1,7 @@
-"""The parts of a worker that all schemas of one database share."""
+"""The parts of a worker that all schemas of one database share.
+
+Most databases have only their main schema, so their group has one member.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,6 @@ from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.worker.claim.slot_pool import SlotPool
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
-from rowlock.worker.maintenance.tenant_poller import TenantPoller
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.runtime.query_limiter import Preparation, QueryLimiter, QueryLimits
 from rowlock.worker.setup.application import AppView
@@ -19,7 +21,7 @@ from rowlock.worker.state.resources import WorkerResources
 
 
 class SchemaGroup:
-    """The slots, handler connections, handler processes, polls and listener of a database and its tenant schemas.
+    """The slots, handler connections, handler processes and query limits of a database and its tenant schemas.
 
     `tenants` maps each tenant schema's name to a function that retries its startup, or to None if it is ready.
     """
@@ -42,19 +44,12 @@ class SchemaGroup:
         if registry.command is not None and len(queues) > 1:  # a host has one pool for all of its queues
             self.pools = dict.fromkeys(queues, SlotPool(max(queues.values())))
         limits = {priority: QueryLimits() for priority in QueryPriority}
-        self.limiters = {name: QueryLimiter(limits, prepare) for name, prepare in tenants.items()}
+        self.limiters = {name: QueryLimiter(app.databases[name], limits, prepare) for name, prepare in tenants.items()}
         if tenants:
-            self.limiters[db.name] = QueryLimiter(limits)
+            self.limiters[db.name] = QueryLimiter(db, limits)
         self.wakes: dict[Database, Wake] = {}
         """The callback that the listener calls after an enqueue, for each schema."""
         self.tenants = [app.databases[name] for name in tenants if app.databases[name].main is db]
-        self.can_renew: Callable[[], bool] = lambda: True
-        """Returns whether the connection for the renewals of all schemas is open."""
-        self.has_tried_heartbeat: Callable[[], bool] = lambda: True
-        """Returns whether the first heartbeat, which counts for all schemas, was written or has failed."""
-        self.is_slow: Callable[[], bool] = lambda: False
-        """Returns whether the main schema's poll is late."""
-        self.pollers: list[TenantPoller] = []
 
     def handler_pool(self, db: Database) -> HandlerPool:
         """Return the connections for the transactional handlers of a schema."""

@@ -48,7 +48,9 @@ class SubscriptionWorker:
         handling: TransactionSlots,
         health: Callable[[str], ServiceHealth],
         keys: LocalKeys,
+        *,
         size: int,
+        has_tried_heartbeat: Callable[[], bool],
     ) -> None:
         self.held: dict[str, Attempt] = {}
         """The running rows, by token."""
@@ -84,13 +86,12 @@ class SubscriptionWorker:
             claimer,
             self._claiming,
             poll_s=rows.timing.poll_ms / 1000,
+            has_tried_heartbeat=has_tried_heartbeat,
+            can_renew=None if self.renewal is None else self.renewal.is_connected,
             excludes=bool(queue.mutex_keys),
         )
-        if self.renewal is not None:
-            self.producer.can_renew = self.renewal.is_connected
         if isinstance(claimer, WriterClaimer):
             claimer.writer.on_free(self.producer.call)
-        self.slots.settler.on_written = self.producer.on_capacity
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:
@@ -100,7 +101,7 @@ class SubscriptionWorker:
         """Create the slots, claimer and dead-letter function for rows that any connection can settle."""
         db = self._rows.db
         name = self._rows.subscription.name
-        settler = Settler(db, self._health(f"settler:{name}"), source)
+        settler = Settler(db, self._health(f"settler:{name}"), source, on_written=self._on_written)
         transactions = PooledTransactions(self._handling, source)
         writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
@@ -122,6 +123,7 @@ class SubscriptionWorker:
             claiming,
             source,
             is_async=subscription._definition.is_async or not subscription.transactional,
+            on_written=self._on_written,
         )
         slots = Slots(
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
@@ -132,6 +134,9 @@ class SubscriptionWorker:
         self.monitored = Monitored(connections, self.held, waiters)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
         return slots, claimer, claimer.fail_exhausted
+
+    def _on_written(self) -> None:
+        self.producer.on_capacity()
 
     def _skip(self) -> Skip:
         return self._queue.to_skip(self.held)

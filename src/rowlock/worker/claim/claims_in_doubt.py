@@ -1,4 +1,12 @@
-"""Find the records of claims whose response was lost, and requeue them without counting an attempt."""
+"""Find the records of claims whose response was lost, and requeue them without counting an attempt.
+
+If a claim times out or loses its connection, it may have committed anyway. Its records are then claimed, but no handler
+runs them. Waiting for their leases to expire would delay them, and use up an attempt, perhaps the only one. So each
+claim has a ticket, by which a task on the worker's loop finds its records again.
+
+The response and a search can both bring a record, and only the first may act on it. While the response can still come,
+the search only renews the leases. One empty search proves nothing, because the commit may still be on its way.
+"""
 
 from __future__ import annotations
 
