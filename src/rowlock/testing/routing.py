@@ -32,7 +32,7 @@ class OpenCase:
     databases: Mapping[str, Database]
     owner: object = None
     """The `TestApp` that opened this test case."""
-    if_idle: Callable[[], Drains | None] = lambda: None
+    if_idle: Callable[[], Drains | None] | None = None
     """Returns the `TestApp`, unless a drain or a worker is running its jobs."""
     loops: list[asyncio.AbstractEventLoop] = field(default_factory=list[asyncio.AbstractEventLoop])
     """The event loops on which `app.lifespan` is open. In production, its worker would run the jobs there."""
@@ -65,7 +65,8 @@ class Router(Mapping[str, Database]):
         return next((case for case in reversed(_entered.get()) if case in self.open), self.open[-1])
 
     def _idle_case(self) -> Drains | None:
-        return self.current.if_idle()
+        if_idle = self.current.if_idle
+        return None if if_idle is None else if_idle()
 
     def __getitem__(self, name: str) -> Database:
         return self.current.databases[name]

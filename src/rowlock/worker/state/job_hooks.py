@@ -94,7 +94,7 @@ class JobHooks:
 
     Each returns the ids that it needs again, because it has found a row locked.
     """
-    on_limit_freed: Callable[[], None] = lambda: None
-    """Called when a job with a lock or a limit is settled."""
+    on_limit_freed: Callable[[], None] | None = None
+    """Called when a job with a lock or a limit is settled. None for a queue table, whose rows have neither."""
     handler_pool: HandlerPool | None = None
     """The connections for the transactions of steps."""
