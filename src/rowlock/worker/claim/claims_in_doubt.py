@@ -5,7 +5,8 @@ runs them. Waiting for their leases to expire would delay them, and use up an at
 claim has a ticket, by which a task on the worker's loop finds its records again.
 
 The response and a search can both bring a record, and only the first may act on it. While the response can still come,
-the search only renews the leases. One empty search proves nothing, because the commit may still be on its way.
+the search only renews the leases, except in a shutdown. One empty search proves nothing, because the commit may still
+be on its way.
 """
 
 from __future__ import annotations
