@@ -15,7 +15,7 @@ from rowlock import App, Context
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.store import failed_attempts
 from rowlock.store.jobs.settle import note_timeout
-from rowlock.worker.attempts import attempt
+from rowlock.worker.claim import hung_handlers
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live, time_out
@@ -144,7 +144,7 @@ async def test_a_hung_thread_is_reported_for_as_long_as_it_lives(
     live: Live, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: R3
-    monkeypatch.setattr(attempt, "REMIND_S", 0.02)
+    monkeypatch.setattr(hung_handlers, "REMIND_S", 0.02)
     hanging = Hanging(live)
     job = hanging.job(live, max_attempts=1)
     ada = Visitor(live.app.dashboard(authorize=by_name))

@@ -113,8 +113,8 @@ def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
 
 
 def test_a_later_request_neither_lowers_the_level_nor_hides_a_cancel() -> None:
-    late = Stop().after(StopLevel.OVERRAN, StopReason.TIMEOUT).after(StopLevel.ASKED, StopReason.CANCELLED)
-    assert late == Stop(StopLevel.OVERRAN, StopReason.TIMEOUT, cancelled=True)
+    late = Stop().after(StopLevel.HUNG, StopReason.TIMEOUT).after(StopLevel.ASKED, StopReason.CANCELLED)
+    assert late == Stop(StopLevel.HUNG, StopReason.TIMEOUT, cancelled=True)
     assert late.after(StopLevel.INTERRUPTED, StopReason.LOST) == late._replace(reason=StopReason.LOST)
 
 

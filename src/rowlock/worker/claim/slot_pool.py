@@ -21,7 +21,7 @@ class SlotShare:
     def __init__(self, running: Sized) -> None:
         self.running = running
         """The schema's attempts whose handlers haven't ended."""
-        self.overran: set[Attempt] = set()
+        self.hung: set[Attempt] = set()
         """The queue's attempts whose handlers are hung."""
 
     def reserve(self, limit: int, wake: Callable[[], None], *, is_failing: bool) -> AbstractContextManager[int]:
@@ -48,7 +48,7 @@ class PooledShare(SlotShare):
 
     def __init__(self, running: Sized, pool: SlotPool) -> None:
         super().__init__(running)
-        self.overran = pool.overran
+        self.hung = pool.hung
         self._pool = pool
 
     def reserve(self, limit: int, wake: Callable[[], None], *, is_failing: bool) -> AbstractContextManager[int]:
@@ -80,7 +80,7 @@ class SlotPool:
         """The members that may have running jobs. Only these are scanned to count the used slots."""
         self._reserved: dict[SlotShare, int] = {}
         self._waiting: dict[SlotShare, Callable[[], None]] = {}
-        self.overran: set[Attempt] = set()
+        self.hung: set[Attempt] = set()
         """The attempts of all members whose handlers are hung."""
 
     @contextmanager
