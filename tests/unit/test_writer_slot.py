@@ -32,8 +32,7 @@ def test_the_write_lock_is_free_between_two_handlers(
     now, woken, loop = [100.0], list[str](), Hand()
     monkeypatch.setattr("rowlock.worker.claim.transaction_slots.monotonic", lambda: now[0])
     here, elsewhere, source = FileLock(tmp_path / "place"), FileLock(tmp_path / "place"), object()
-    alone = WriterSlot(here, source, source)  # type: ignore[arg-type]
-    alone.on_free(lambda: woken.append("wake"))
+    alone = WriterSlot(here, source, source, on_free=lambda: woken.append("wake"))  # type: ignore[arg-type]
     assert alone.take()
     assert not elsewhere.take()
     now[0] += took_s
@@ -55,7 +54,7 @@ async def test_an_empty_claim_of_other_jobs_is_not_repeated_during_a_backlog(mon
     # contract: L8
     now = [100.0]
     monkeypatch.setattr("rowlock.worker.claim.transaction_slots.monotonic", lambda: now[0])
-    writer = WriterSlot(Mock(), Mock(), Mock())
+    writer = WriterSlot(Mock(), Mock(), Mock(), on_free=Mock())
     backlog = [Mock(token="token")]
 
     def take(source: object, _limit: int) -> tuple[list[Any], float]:

@@ -88,8 +88,6 @@ class SubscriptionWorker:
         )
         if self.renewal is not None:
             self.producer.can_renew = self.renewal.is_connected
-        if isinstance(claimer, WriterClaimer):
-            claimer.writer.on_free(self.producer.call)
         self.slots.settler.on_written = self.producer.on_capacity
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
@@ -102,7 +100,9 @@ class SubscriptionWorker:
         name = self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
-        writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
+        writer = None
+        if self._rows.subscription.transactional:
+            writer = self._handling.alone(source, None, on_free=self._call_producer)
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
         leases = LeaseClaimer(slots, self._claiming, source, self._skip)
 
@@ -110,6 +110,9 @@ class SubscriptionWorker:
             return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
 
         return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted
+
+    def _call_producer(self) -> None:
+        self.producer.call()
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""

@@ -46,5 +46,5 @@ class RunningJob:
     backend: ContextBackend[HandlerTransaction]
     """Setting its `transaction` makes `ctx.connection` and enqueues use that."""
     report: Callable[[Fact], None]
-    restart_timeout: Callable[[], None] = lambda: None
+    restart_timeout: Callable[[], None]
     """Restarts only the timeout. Only async handlers need this, and they don't run in handler processes."""

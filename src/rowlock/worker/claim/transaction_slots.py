@@ -41,9 +41,11 @@ class TransactionSlots:
         """Return whether a handler in any process currently holds SQLite's write lock."""
         return self._file_lock is not None and self._file_lock.is_taken()
 
-    def alone(self, source: PooledSource, others: PooledSource | None) -> WriterSlot | None:
+    def alone(
+        self, source: PooledSource, others: PooledSource | None, *, on_free: Callable[[], None]
+    ) -> WriterSlot | None:
         """Return the writer slot for the handlers of `source`, or None if the database allows concurrent writers."""
-        return None if self._file_lock is None else WriterSlot(self._file_lock, source, others)
+        return None if self._file_lock is None else WriterSlot(self._file_lock, source, others, on_free=on_free)
 
     async def aclose(self) -> None:
         """Close the connections, except those that running handlers use."""
@@ -72,15 +74,18 @@ class PooledTransactions:
 class WriterSlot:
     """A lock that lets one transactional handler run at a time on SQLite.
 
-    `source` has the transactional jobs. `others` has the rest, which don't need the lock.
+    `source` has the transactional jobs. `others` has the rest, which don't need the lock. `on_free` is called
+    when the slot is free again after a handler.
     """
 
-    def __init__(self, file_lock: FileLock, source: PooledSource, others: PooledSource | None) -> None:
+    def __init__(
+        self, file_lock: FileLock, source: PooledSource, others: PooledSource | None, *, on_free: Callable[[], None]
+    ) -> None:
         self.source = source
         self.others = others
         self.token: str | None = None
         """The token of the record whose handler holds the slot."""
-        self._on_free: Callable[[], None] = lambda: None
+        self._on_free = on_free
         self.skip_others_until = 0.0
         """The monotonic time until which claims skip non-transactional jobs."""
         self.goes_first_at = math.inf
@@ -89,10 +94,6 @@ class WriterSlot:
         self._file_lock = file_lock
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
-
-    def on_free(self, callback: Callable[[], None]) -> None:
-        """Call `callback` whenever the writer slot becomes free."""
-        self._on_free = callback
 
     def take(self) -> bool:
         """Try to acquire the slot without blocking. All processes share it."""
