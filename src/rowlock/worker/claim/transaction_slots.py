@@ -1,4 +1,13 @@
-"""Connections for transactional handlers, and the writer slot that serializes them on SQLite."""
+"""Connections for transactional handlers, and the writer slot that serializes them on SQLite.
+
+A handler opens its transaction on its own thread or task, on a connection that the worker's services don't use. So
+busy handlers can't take the connections that claims and settlements need. The writer slot runs on the event loop.
+
+SQLite has one writer at a time. If every slot claimed a transactional job, all but one would wait for the write lock
+while their leases run out. So a worker takes a file lock, which all processes share, before it claims one such job.
+SQLite doesn't queue its writers, either. The file lock is therefore kept for a short gap after each handler, in which
+enqueues and other writes get their turn.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""A pool of handler processes. They are reused, because each new one has to import the application."""
+"""A pool of handler processes. They are reused, because each new one has to import the application.
+
+The pool runs on the worker's event loop. The attempt and its lease stay in the worker, and a process only runs the
+handler, for one attempt at a time. So the worker can kill it at a timeout or a cancel, without harming another job.
+`ProcessPoolExecutor` can't do that, because the death of one process breaks its whole pool.
+
+No process may outlive the worker, or its handler would run beside the job's next attempt. A killed worker can't clean
+up, so a `Guard` process then kills them all.
+"""
 
 from __future__ import annotations
 
