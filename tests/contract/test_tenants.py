@@ -234,6 +234,26 @@ async def test_each_handler_gets_a_clean_session(
     assert seen == [seen[0]] * 3
 
 
+@pytest.mark.sql
+@pytest.mark.databases("mariadb", "mysql", reason="E3: only their sessions can't be reset")
+async def test_a_session_that_was_restored_for_the_settlement_is_not_reused(
+    app_factory: AppFactory, database: Database
+) -> None:
+    # contract: E3
+    live = Live(app_factory, database, workers=1)
+    seen: list[Any] = []
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="j", transactional=True)
+    def work(ctx: Context) -> None:
+        seen.append(ctx.connection.exec_driver_sql("SELECT @tenant").scalar())
+        with closing(ctx.connection.connection.cursor()) as cursor:  # no listener sees this, or what a trigger sets
+            cursor.execute("SET @tenant = 7, time_zone = '+09:00'")
+
+    async with live.worker():
+        assert [(await live.ended(work.enqueue())).state for _ in range(2)] == ["succeeded"] * 2
+    assert seen == [None, None]
+
+
 @pytest.mark.parametrize(
     ("dialect", "statement", "error_class"),
     [
