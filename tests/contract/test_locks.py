@@ -24,7 +24,7 @@ from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import leases, limited
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.wait_lists import wait_list_of
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import LIMITED, ClaimTicket, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
@@ -276,14 +276,14 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
     monkeypatch.setattr(leases, "claim", fails)
     [locked] = with_locks(table, "a")
     source = leases.JobLeases(table.scope())
-    skip = Skip(limited=True, ticket=(ticket := ClaimTicket()))
-    assert [record.id for record in table.db.run(source.claim, 5, skip)] == [locked]
+    request = ClaimRequest(includes_limited=True, ticket=(ticket := ClaimTicket()))
+    assert [record.id for record in table.db.run(source.claim, 5, request)] == [locked]
     assert (ticket.is_limited, ticket.is_partial) == (False, True)  # so the worker searches for the second commit
     with pytest.raises(DatabaseUnavailable):
-        table.db.run(source.claim, 5, Skip(limited=True))
+        table.db.run(source.claim, 5, ClaimRequest(includes_limited=True))
     monkeypatch.setattr(limited, "claim", fails)
     with pytest.raises(DatabaseUnavailable):
-        table.db.run(source.claim, 5, skip)
+        table.db.run(source.claim, 5, request)
     assert ticket.is_limited
 
 
@@ -335,7 +335,7 @@ def poll(table: JobTable, queue: str) -> list[int]:
     """Do one round of the queue's worker."""
     source = leases.JobLeases(table.scope(queue))
     due = table.db.run(source.peek).due
-    return [record.id for record in table.db.run(source.claim, 2, Skip(limited=True))] if due else []
+    return [record.id for record in table.db.run(source.claim, 2, ClaimRequest(includes_limited=True))] if due else []
 
 
 @pytest.mark.parametrize("shared", ["lock", "concurrency", "rate"])
@@ -457,7 +457,9 @@ def test_only_one_claim_waits_for_a_frozen_worker(table: JobTable, database: Dat
     with closing(patient), other.engine().connect() as connection, other.limit_lock(connection):
         patient.limit_lock, waits = Mock(wraps=patient.limit_lock), []
         for _ in plain:
-            assert locked not in [record.id for record in patient.run(source.claim, 1, Skip(limited=True))]
+            assert locked not in [
+                record.id for record in patient.run(source.claim, 1, ClaimRequest(includes_limited=True))
+            ]
             waits.append(patient.limit_lock.call_count)
     assert waits == [1, 1, 1]
 
@@ -472,8 +474,8 @@ def test_through_a_pooler_a_held_limit_lock_stops_no_plain_job(table: JobTable, 
     with closing(pooled), other.engine().connect() as connection, other.transaction(connection):
         other.take_limit_lock(connection)
         with pytest.raises(sa.exc.OperationalError):  # the timeout aborts the transaction around the whole claim
-            pooled.run(source.claim, 2, Skip(limited=True))
-        assert [record.id for record in pooled.run(source.claim, 2, Skip(limited=True))] == plain
+            pooled.run(source.claim, 2, ClaimRequest(includes_limited=True))
+        assert [record.id for record in pooled.run(source.claim, 2, ClaimRequest(includes_limited=True))] == plain
 
 
 def test_no_wait_list_starves(table: JobTable) -> None:

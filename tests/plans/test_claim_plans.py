@@ -13,7 +13,7 @@ from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import LIMITED, JobVersion
 from support.databases import Database
 from support.jobtable import NOON, JobTable, statements
@@ -48,7 +48,7 @@ def crowd(jobs: JobTable, queue: str, kind: str) -> None:
         jobs.add(CROWD, **front, wait_key=LIMITED, lock_name=queue)
         source = JobLeases(jobs.scope(queue, jobs=NAMES))
         while jobs.db.run(source.peek).due:
-            jobs.db.run(source.claim, 4, Skip(limited=True))
+            jobs.db.run(source.claim, 4, ClaimRequest(includes_limited=True))
 
 
 @pytest.mark.parametrize("in_front", ["nothing", "future", "locked"])
@@ -65,7 +65,7 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         [first] = jobs.add(queue=queue, job=names[-1])
         row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
         ids = jobs.add_rows([row | {"job": names[n % len(names)]} for n in range(400)])
-        claim = cost(jobs, source.claim, 4, Skip(suspects=SuspectPolicy.ONE))
+        claim = cost(jobs, source.claim, 4, ClaimRequest(suspects=SuspectPolicy.ONE))
         assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
         costs.append((idle, claim))
     for (with_one, size_with_one), (with_all, size_with_all) in zip(*costs, strict=True):
@@ -99,14 +99,17 @@ def test_a_backlog_of_unknown_jobs_costs_nothing(jobs: JobTable, analyzed: bool)
     locked = add("job1", 7, wait_key=LIMITED, lock_name="x")
     poll = cost(jobs, source.peek)[0]
     assert (poll.answer.due, poll.answer.limited) == (True, True)
-    claims = [cost(jobs, source.claim, 3, Skip())[0], cost(jobs, source.claim, 3, Skip(limited=True))[0]]
+    claims = [
+        cost(jobs, source.claim, 3, ClaimRequest())[0],
+        cost(jobs, source.claim, 3, ClaimRequest(includes_limited=True))[0],
+    ]
     assert [[record.id for record in each.answer] for each in claims] == [[first, second, third], [locked, last]]
     blocking = cost(jobs, block_unknown, {JobVersion(*each) for each in source.scope.versions.lease_ms}, 3_600_000)[0]
     assert max(each.rows for each in (idle, poll, blocking, *claims)) <= 400, (idle, poll, blocking, claims)
 
     jobs.db.run(lambda conn, _: conn.execute(schema.pause.insert().values(queue="default", paused_at=NOON)))
     add("job0", 5)
-    assert (jobs.db.run(source.peek).due, jobs.db.run(source.claim, 3, Skip())) == (False, [])
+    assert (jobs.db.run(source.peek).due, jobs.db.run(source.claim, 3, ClaimRequest())) == (False, [])
 
 
 def test_unknown_jobs_are_blocked_behind_those_that_are_not_due(jobs: JobTable) -> None:
@@ -133,7 +136,7 @@ def test_priorities_behind_the_due_jobs_cost_nothing(jobs: JobTable) -> None:
     jobs.db.run(source.peek)
     jobs.add(5, priority=0, run_at=NOON + timedelta(days=1))
     ids = with_priorities(jobs, range(1, 300))
-    poll, claim = cost(jobs, source.peek)[0], cost(jobs, source.claim, 2, Skip())[0]
+    poll, claim = cost(jobs, source.peek)[0], cost(jobs, source.claim, 2, ClaimRequest())[0]
     assert poll.answer.due
     assert [record.id for record in claim.answer] == ids[:2]
     assert max(poll.rows, claim.rows) <= 100, (poll, claim)
@@ -159,8 +162,8 @@ def test_many_locks_behind_a_full_limit_cost_nothing(jobs: JobTable) -> None:
     ids = jobs.add_rows([row | {"lock_name": f"customer:{n}"} for n in range(200)])
     source = JobLeases(jobs.scope())
     while jobs.db.run(source.peek).due:
-        jobs.db.run(source.claim, 4, Skip(limited=True))
+        jobs.db.run(source.claim, 4, ClaimRequest(includes_limited=True))
     assert len({row.wait_key for row in jobs.rows(ids)}) == 1
     assert cost(jobs, source.peek)[0].rows <= 80
     jobs.change(first, state="succeeded")
-    assert [record.id for record in jobs.db.run(source.claim, 4, Skip(limited=True))] == ids[:1]
+    assert [record.id for record in jobs.db.run(source.claim, 4, ClaimRequest(includes_limited=True))] == ids[:1]

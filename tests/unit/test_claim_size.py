@@ -19,7 +19,7 @@ async def test_only_a_slow_failure_shrinks_the_next_claim(
     sizes: list[int] = []
     monkeypatch.setattr(producer, "monotonic", lambda: len(sizes) * took_s)
 
-    def claim(limit: int, _skip: Any) -> None:
+    def claim(limit: int, _request: Any) -> None:
         sizes.append(limit)
         raise ConnectionResetError
 

@@ -20,7 +20,7 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
@@ -105,7 +105,7 @@ class SubscriptionWorker:
         if self._rows.subscription.transactional:
             writer = self._handling.alone(source, None, on_free=self._call_producer)
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
-        leases = LeaseClaimer(slots, self._claiming, source, self._skip)
+        leases = LeaseClaimer(slots, self._claiming, source, self._new_request)
 
         async def fail_exhausted(limit: int) -> list[MovedJob]:
             return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
@@ -132,7 +132,7 @@ class SubscriptionWorker:
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
         )
         has_max_attempts = subscription.max_attempts is not None
-        suspects = Suspects(slots, connections, source, claiming, self._skip, enabled=has_max_attempts)
+        suspects = Suspects(slots, connections, source, claiming, self._new_request, enabled=has_max_attempts)
         waiters = RowWaiters(self._queue) if isinstance(source, RowLockedRows) else None
         self.monitored = Monitored(connections, self.held, waiters)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
@@ -141,8 +141,8 @@ class SubscriptionWorker:
     def _on_written(self) -> None:
         self.producer.on_capacity()
 
-    def _skip(self) -> Skip:
-        return self._queue.to_skip(self.held)
+    def _new_request(self) -> ClaimRequest:
+        return self._queue.claim_request(self.held)
 
 
 class ExhaustedRows(Service):

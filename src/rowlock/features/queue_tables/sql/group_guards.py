@@ -14,18 +14,18 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql import candidates
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.sql_context import SqlContext
 
 
 def lock_rows(
-    conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]
+    conn: Connection, db: SqlContext, queue: TableQueue, limit: int, request: ClaimRequest, guards: list[Any]
 ) -> list[Any]:
     """Lock at most `limit` due rows, one per FIFO group. Append the group locks taken to `guards`."""
     if not queue.fifo or not db.dialect.has_server:
-        return candidates.lock_due(conn, db, queue, limit, skip)
+        return candidates.lock_due(conn, db, queue, limit, request)
     taken: list[Any] = []
-    for candidate in candidates.candidates(conn, db, queue, skip, more=limit):
+    for candidate in candidates.candidates(conn, db, queue, request, more=limit):
         group = candidate.mutex_keys[-1]
         if group is not None:
             name = table_dialect(db).key_name(conn, group_key(queue, group))

@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.sql.group_guards import group_key
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
 
@@ -63,10 +63,14 @@ class LockedTable:
 class RowLockedRows(LockedTable):
     """A queue table whose rows stay locked in the claim's transaction. Nothing is written until the settlement."""
 
-    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, request: ClaimRequest) -> list[Claimed]:
         """Lock at most `limit` due rows. If there are any, leave the transaction open."""
         queue = self.queue
-        rows = self._heads(conn, db, limit, skip) if queue.fifo else candidates.lock_due(conn, db, queue, limit, skip)
+        rows = (
+            self._heads(conn, db, limit, request)
+            if queue.fifo
+            else candidates.lock_due(conn, db, queue, limit, request)
+        )
         if not rows:
             conn.rollback()
             release_keys(conn, db)
@@ -74,10 +78,10 @@ class RowLockedRows(LockedTable):
         now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
 
-    def _heads(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Any]:
+    def _heads(self, conn: Connection, db: SqlContext, limit: int, request: ClaimRequest) -> list[Any]:
         """Lock the first row of each FIFO group, and hold the group's advisory lock with it."""
         taken: list[Any] = []
-        for candidate in candidates.candidates(conn, db, self.queue, skip, more=limit):
+        for candidate in candidates.candidates(conn, db, self.queue, request, more=limit):
             group = candidate.mutex_keys[-1]
             if group is not None and not self._guard(conn, db, group_key(self.queue, group)):
                 continue
