@@ -73,11 +73,11 @@ class PooledTransactions:
 
     def open(self, attempt: Attempt) -> AbstractContextManager[HandlerTransaction]:
         """Begin the transaction of a sync handler, on its thread."""
-        return self._handler_pool.open(self._source, attempt.deadline.timeout_s)
+        return self._handler_pool.open(self._source, handler_timeout_s=attempt.deadline.timeout_s)
 
-    def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
+    def aopen(self, attempt: Attempt, begin_timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
         """Begin the transaction of an async handler."""
-        return self._handler_pool.aopen(self._source, timeout_s, attempt.deadline.timeout_s)
+        return self._handler_pool.aopen(self._source, begin_timeout_s, handler_timeout_s=attempt.deadline.timeout_s)
 
 
 class WriterSlot:
