@@ -103,7 +103,7 @@ class SubscriptionWorker:
         transactions = PooledTransactions(self._handling, source)
         writer = None
         if self._rows.subscription.transactional:
-            writer = self._handling.alone(source, None, on_free=self._call_producer)
+            writer = self._handling.alone(source, None, on_free=self._claim_now)
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
         leases = LeaseClaimer(slots, self._claiming, source, self._new_request)
 
@@ -112,8 +112,8 @@ class SubscriptionWorker:
 
         return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted
 
-    def _call_producer(self) -> None:
-        self.producer.call()
+    def _claim_now(self) -> None:
+        self.producer.claim_now()
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
