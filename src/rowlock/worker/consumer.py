@@ -12,8 +12,8 @@ from rowlock.worker.setup.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
+    from rowlock.worker.claim.handler_connections import HandlerConnections
     from rowlock.worker.claim.producer import Producer
-    from rowlock.worker.claim.transaction_slots import TransactionSlots
     from rowlock.worker.lease_renewer import RenewalService
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.state.resources import WorkerResources
@@ -67,7 +67,7 @@ class Consumer(Protocol):
         self,
         slots: Mapping[str, int],
         resources: WorkerResources,
-        transactions: TransactionSlots,
+        handler_connections: HandlerConnections,
         health: Callable[[str], ServiceHealth],
         has_tried_heartbeat: Callable[[], bool],
     ) -> ConsumerServices:

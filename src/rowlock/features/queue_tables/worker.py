@@ -24,9 +24,10 @@ from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
+from rowlock.worker.claim.handler_connections import HandlerConnections, PooledTransactions
 from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
+from rowlock.worker.claim.sqlite_writer import WriterClaimer
 from rowlock.worker.lease_renewer import LeaseRenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.settler import Settler
@@ -45,7 +46,7 @@ class SubscriptionWorker:
         self,
         resources: WorkerResources,
         rows: RowRegistry,
-        handling: TransactionSlots,
+        handler_connections: HandlerConnections,
         health: Callable[[str], ServiceHealth],
         keys: LocalKeys,
         *,
@@ -60,7 +61,7 @@ class SubscriptionWorker:
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
         self._resources = resources
         self._rows = rows
-        self._handling = handling
+        self._handler_connections = handler_connections
         self._health = health
         db = rows.db
         subscription = rows.subscription
@@ -100,10 +101,10 @@ class SubscriptionWorker:
         db = self._rows.db
         name = self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source, on_written=self._on_written)
-        transactions = PooledTransactions(self._handling, source)
+        transactions = PooledTransactions(self._handler_connections, source)
         writer = None
         if self._rows.subscription.transactional:
-            writer = self._handling.alone(source, None, on_free=self._claim_now)
+            writer = self._handler_connections.writer_slot(source, None, on_free=self._claim_now)
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
         leases = LeaseClaimer(slots, self._claiming, source, self._new_request)
 
@@ -122,7 +123,7 @@ class SubscriptionWorker:
         connections = LockConnections(
             self._rows.db,
             self._resources,
-            self._handling,
+            self._handler_connections,
             claiming,
             source,
             is_async=subscription._definition.is_async or not subscription.transactional,

@@ -1,7 +1,4 @@
-"""Connections for transactional handlers, and the writer slot that serializes them on SQLite.
-
-A handler opens its transaction on its own thread or task, on a connection that the worker's services don't use. So
-busy handlers can't take the connections that claims and settlements need. The writer slot runs on the event loop.
+"""The writer slot, which lets one transactional handler run at a time on SQLite. It runs on the event loop.
 
 SQLite has one writer at a time. If every slot claimed a transactional job, all but one would wait for the write lock
 while their leases run out. So a worker takes a file lock, which all processes share, before it claims one such job.
@@ -14,19 +11,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from time import monotonic
 
-from rowlock.store.connections.database import Database
-from rowlock.store.connections.handler_pool import HandlerPool
-from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.file_lock import FileLock
 from rowlock.store.protocols import PooledSource
 from rowlock.store.types import Claimed, Peek
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.monitoring.outage import ServiceHealth
 
 LONGEST_GAP_S = 0.11
 """Max pause between transactional handlers, so that other connections can write. Blocked writers retry within 0.1 s."""
@@ -34,50 +26,6 @@ SHORTEST_GAP_S = 0.002
 FIRST_EVERY_S = 0.1
 """Max time that a backlog of other jobs can delay the claim of transactional ones."""
 MAX_SKIP_S = 0.25
-
-
-class TransactionSlots:
-    """The connections of all transactional handlers of one database."""
-
-    def __init__(self, db: Database, health: ServiceHealth, handler_pool: HandlerPool) -> None:
-        self.health = health
-        health.record_idle()
-        self.handler_pool = handler_pool
-        path = db.handler_lock_file()
-        self._file_lock = None if path is None else FileLock(path)
-
-    def writes_wait(self) -> bool:
-        """Return whether a handler in any process currently holds SQLite's write lock."""
-        return self._file_lock is not None and self._file_lock.is_taken()
-
-    def alone(
-        self, source: PooledSource, others: PooledSource | None, *, on_free: Callable[[], None]
-    ) -> WriterSlot | None:
-        """Return the writer slot for the handlers of `source`, or None if the database allows concurrent writers."""
-        return None if self._file_lock is None else WriterSlot(self._file_lock, source, others, on_free=on_free)
-
-    async def aclose(self) -> None:
-        """Close the connections, except those that running handlers use."""
-        if self._file_lock is not None:
-            self._file_lock.release()
-        await self.handler_pool.aclose()
-
-
-class PooledTransactions:
-    """A provider of handler transactions for leased records. It uses the handlers' connection pool."""
-
-    def __init__(self, handling: TransactionSlots, source: PooledSource) -> None:
-        self.health = handling.health
-        self._handler_pool = handling.handler_pool
-        self._source = source
-
-    def open(self, attempt: Attempt) -> AbstractContextManager[HandlerTransaction]:
-        """Begin the transaction of a sync handler, on its thread."""
-        return self._handler_pool.open(self._source, handler_timeout_s=attempt.deadline.timeout_s)
-
-    def aopen(self, attempt: Attempt, begin_timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
-        """Begin the transaction of an async handler."""
-        return self._handler_pool.aopen(self._source, begin_timeout_s, handler_timeout_s=attempt.deadline.timeout_s)
 
 
 class WriterSlot:
