@@ -483,7 +483,7 @@ async def test_the_counted_outcome_follows_what_the_store_has_written(
 
     harness = SlotsHarness(jobs)
     settlement = await harness.run(works)
-    harness.slots.settled(harness.held[settlement.token], settlement, result)
+    harness.slots.on_settled(harness.held[settlement.token], settlement, result)
     assert harness.outcomes == {outcome: 1}
 
 

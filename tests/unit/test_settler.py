@@ -236,7 +236,7 @@ class ByHand:
         self.settler.expect_claim(self.harness.slots, expected=True)
         self.results: dict[int, SettleResult] = {}
         self.writes: list[tuple[list[int], bool]] = []
-        monkeypatch.setattr(self.harness.slots, "settled", lambda _, s, result: self.results.update({s.id: result}))
+        monkeypatch.setattr(self.harness.slots, "on_settled", lambda _, s, result: self.results.update({s.id: result}))
 
     def _settle(self, settlements: Sequence[Settlement], *, repeated: bool) -> list[SettleResult]:
         self.writes.append(([each.id for each in settlements], repeated))

@@ -50,7 +50,7 @@ class Work:
         variable.set("set by another")
         self.go_on.wait(20)
 
-    def on_loop(self) -> None:
+    def finish_on_loop(self) -> None:
         assert threading.current_thread() is not self.thread
         self.done = True
 
