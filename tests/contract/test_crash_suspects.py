@@ -14,7 +14,8 @@ from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.rescue import rescue
-from rowlock.worker.claim.producer import JobClaimer, Producer
+from rowlock.worker.claim.claimers import JobClaimer
+from rowlock.worker.claim.producer import Producer
 from rowlock.worker.registry import JobRegistry
 from support.databases import Database
 from support.live import Live

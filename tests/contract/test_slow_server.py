@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from rowlock import App
 from rowlock.store.driver import round_trip
 from rowlock.store.driver.round_trip import RoundTrip, Throttling
-from rowlock.worker.claim import producer
+from rowlock.worker.claim import claimers
 from support.databases import Database
 from support.live import Live
 from support.proxy import Proxy
@@ -117,9 +117,9 @@ async def test_polls_and_checks_are_throttled_until_the_server_recovers(
 async def test_a_busy_queue_claims_without_polls_and_still_finds_jobs_with_locks(
     app_factory: Factory, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: K3
-    monkeypatch.setattr(producer, "PEEK_S", 0.0)
-    live, polls, peek = Live(app_factory, database, workers=1), list[Any](), producer.JobClaimer.peek
-    monkeypatch.setattr(producer.JobClaimer, "peek", lambda claimer: polls.append(claimer) or peek(claimer))
+    monkeypatch.setattr(claimers, "PEEK_S", 0.0)
+    live, polls, peek = Live(app_factory, database, workers=1), list[Any](), claimers.JobClaimer.peek
+    monkeypatch.setattr(claimers.JobClaimer, "peek", lambda claimer: polls.append(claimer) or peek(claimer))
 
     @live.jobs.job(name="again", max_attempts=1, timeout=30)
     async def again() -> None:
@@ -171,10 +171,10 @@ async def test_a_healthy_server_is_not_taken_for_slow(
 async def test_latency_alone_does_not_shrink_a_claim(
     app_factory: Factory, database: Database, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:  # contract: K2
-    monkeypatch.setattr(producer, "MAX_CLAIM_S", 1e-6)  # each claim takes longer
-    live, sizes, adapt = Live(app_factory, database, workers=8), list[int](), producer.LeaseClaimer._adapt
+    monkeypatch.setattr(claimers, "MAX_CLAIM_S", 1e-6)  # each claim takes longer
+    live, sizes, adapt = Live(app_factory, database, workers=8), list[int](), claimers.LeaseClaimer._adapt
     monkeypatch.setattr(
-        producer.LeaseClaimer, "_adapt", lambda *args: adapt(*args) or sizes.append(args[0]._max_records)
+        claimers.LeaseClaimer, "_adapt", lambda *args: adapt(*args) or sizes.append(args[0]._max_records)
     )
 
     async def work(body: str) -> None: ...

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rowlock.worker.claim import producer
+from rowlock.worker.claim import claimers
 from support.scripted import ScriptedDatabase, SlotsHarness
 
 
@@ -17,14 +17,14 @@ async def test_only_a_slow_failure_shrinks_the_next_claim(
 ) -> None:
     # contract: K2
     sizes: list[int] = []
-    monkeypatch.setattr(producer, "monotonic", lambda: len(sizes) * took_s)
+    monkeypatch.setattr(claimers, "monotonic", lambda: len(sizes) * took_s)
 
     def claim(limit: int, _request: Any) -> None:
         sizes.append(limit)
         raise ConnectionResetError
 
     harness = SlotsHarness(db=ScriptedDatabase(claim=claim), slots=16)
-    claimer = producer.LeaseClaimer(harness.slots, harness.service_health("claim"), Mock(claim=claim))
+    claimer = claimers.LeaseClaimer(harness.slots, harness.service_health("claim"), Mock(claim=claim))
     for _ in range(2):
         with pytest.raises(ConnectionResetError):
             await claimer.claim(16)

@@ -22,7 +22,7 @@ from rowlock.store.types import ClaimResult, SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.background_service import supervised
-from rowlock.worker.claim.producer import JobClaimer
+from rowlock.worker.claim.claimers import JobClaimer
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.settler import Settler
 from support.scripted import ScriptedDatabase, SlotsHarness, all_of

@@ -24,8 +24,9 @@ from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
+from rowlock.worker.claim.claimers import LeaseClaimer
 from rowlock.worker.claim.handler_connections import HandlerConnections, PooledTransactions
-from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
+from rowlock.worker.claim.producer import Claimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.sqlite_writer import WriterClaimer
 from rowlock.worker.lease_renewer import LeaseRenewalService

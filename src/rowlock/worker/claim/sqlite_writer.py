@@ -17,7 +17,7 @@ from rowlock.store.file_lock import FileLock
 from rowlock.store.protocols import PooledSource
 from rowlock.store.types import Claimed, Peek
 from rowlock.worker.attempts.attempt import Attempt
-from rowlock.worker.claim.producer import LeaseClaimer
+from rowlock.worker.claim.claimers import LeaseClaimer
 from rowlock.worker.claim.slots import Slots
 
 LONGEST_GAP_S = 0.11
