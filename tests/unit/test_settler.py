@@ -22,7 +22,7 @@ from rowlock.store.types import ClaimResult, SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.background_service import supervised
-from rowlock.worker.claim.producer import JobClaimer
+from rowlock.worker.claim.claimers import JobClaimer
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.settler import Settler
 from support.scripted import ScriptedDatabase, SlotsHarness, all_of
@@ -236,7 +236,7 @@ class ByHand:
         self.settler.expect_claim(self.harness.slots, expected=True)
         self.results: dict[int, SettleResult] = {}
         self.writes: list[tuple[list[int], bool]] = []
-        monkeypatch.setattr(self.harness.slots, "settled", lambda _, s, result: self.results.update({s.id: result}))
+        monkeypatch.setattr(self.harness.slots, "on_settled", lambda _, s, result: self.results.update({s.id: result}))
 
     def _settle(self, settlements: Sequence[Settlement], *, repeated: bool) -> list[SettleResult]:
         self.writes.append(([each.id for each in settlements], repeated))

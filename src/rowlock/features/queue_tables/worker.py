@@ -20,13 +20,15 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
-from rowlock.store.protocols import Skip
+from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
-from rowlock.worker.claim.producer import Claimer, LeaseClaimer, Producer
+from rowlock.worker.claim.claimers import LeaseClaimer
+from rowlock.worker.claim.handler_connections import HandlerConnections, PooledTransactions
+from rowlock.worker.claim.producer import Claimer, Producer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots, WriterClaimer
+from rowlock.worker.claim.sqlite_writer import WriterClaimer
 from rowlock.worker.lease_renewer import LeaseRenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.settler import Settler
@@ -45,7 +47,7 @@ class SubscriptionWorker:
         self,
         resources: WorkerResources,
         rows: RowRegistry,
-        handling: TransactionSlots,
+        handler_connections: HandlerConnections,
         health: Callable[[str], ServiceHealth],
         keys: LocalKeys,
         *,
@@ -60,7 +62,7 @@ class SubscriptionWorker:
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
         self._resources = resources
         self._rows = rows
-        self._handling = handling
+        self._handler_connections = handler_connections
         self._health = health
         db = rows.db
         subscription = rows.subscription
@@ -100,20 +102,20 @@ class SubscriptionWorker:
         db = self._rows.db
         name = self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source, on_written=self._on_written)
-        transactions = PooledTransactions(self._handling, source)
+        transactions = PooledTransactions(self._handler_connections, source)
         writer = None
         if self._rows.subscription.transactional:
-            writer = self._handling.alone(source, None, on_free=self._call_producer)
+            writer = self._handler_connections.writer_slot(source, None, on_free=self._claim_now)
         slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
-        leases = LeaseClaimer(slots, self._claiming, source, self._skip)
+        leases = LeaseClaimer(slots, self._claiming, source, self._new_request)
 
         async def fail_exhausted(limit: int) -> list[MovedJob]:
             return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
 
         return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted
 
-    def _call_producer(self) -> None:
-        self.producer.call()
+    def _claim_now(self) -> None:
+        self.producer.claim_now()
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
@@ -122,7 +124,7 @@ class SubscriptionWorker:
         connections = LockConnections(
             self._rows.db,
             self._resources,
-            self._handling,
+            self._handler_connections,
             claiming,
             source,
             is_async=subscription._definition.is_async or not subscription.transactional,
@@ -132,7 +134,7 @@ class SubscriptionWorker:
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
         )
         has_max_attempts = subscription.max_attempts is not None
-        suspects = Suspects(slots, connections, source, claiming, self._skip, enabled=has_max_attempts)
+        suspects = Suspects(slots, connections, source, claiming, self._new_request, enabled=has_max_attempts)
         waiters = RowWaiters(self._queue) if isinstance(source, RowLockedRows) else None
         self.monitored = Monitored(connections, self.held, waiters)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
@@ -141,8 +143,8 @@ class SubscriptionWorker:
     def _on_written(self) -> None:
         self.producer.on_capacity()
 
-    def _skip(self) -> Skip:
-        return self._queue.to_skip(self.held)
+    def _new_request(self) -> ClaimRequest:
+        return self._queue.claim_request(self.held)
 
 
 class ExhaustedRows(Service):
