@@ -211,6 +211,8 @@ class Run:
         self._wait("draining schedules", lambda: self._query(snapshot.schedule_backlog, since, until))
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
+        if not options.sagas:
+            self._spot_checks.run_once(spot_checks.takeover)
         if self._has(LOST_CLAIM):
             self._lose_claims()
         self._finished.set()
