@@ -28,6 +28,7 @@ from rowlock.worker.monitoring.outage import Pauses
 from support.cli import commands
 from support.crawler import crawl, routes
 from support.databases import Database
+from support.ids import FIRST_IDS, FIRST_JOB_ID
 from support.jobtable import with_end
 from support.live import Live
 from support.queue_tables import FORMS, Queue, every_form, skip_missing
@@ -48,7 +49,8 @@ TIMES = (
 IN_JSON = (None, -1, 10**30, "", "\0", "x" * 2000, [], {}, "0001-01-01T00:00:00Z", "9999-12-31T23:59:59")
 COMMANDS = (
     *("status", "workers", "audit", "limits list", "queues list", "schedules list", "retention", "migrate --check"),
-    *("jobs list", "jobs counts", "jobs list --state dead", "jobs show 1", "jobs explain 2", "batches show 1"),
+    *("jobs list", "jobs counts", "jobs list --state dead"),
+    *(f"jobs show {FIRST_JOB_ID}", f"jobs explain {FIRST_JOB_ID + 1}", f"batches show {FIRST_IDS['rowlock_batch']}"),
 )
 
 
@@ -430,8 +432,8 @@ def test_status_goes_on_if_a_delayed_row_of_a_fifo_is_unreadable(shop: Shop) -> 
     @mail.subscribe(fifo=True)
     def send(body: str) -> None: ...
 
-    mail.add("bad", kind="unknown", run_at=datetime.now(UTC) + timedelta(days=1))
-    assert unreadable(shop) == [f"1 row of {mail.table.name} can't be read: id 1"]
+    [id] = mail.add("bad", kind="unknown", run_at=datetime.now(UTC) + timedelta(days=1))
+    assert unreadable(shop) == [f"1 row of {mail.table.name} can't be read: id {id}"]
 
 
 @pytest.mark.sql
@@ -498,8 +500,8 @@ async def test_a_time_beyond_the_calendar_stops_no_other_row(  # contract: W7, C
     async def send(body: str) -> None:
         done.append(body)
 
-    mail.add("odd", "good")
-    mail.execute("UPDATE mail SET run_at = :at, sent = :at WHERE id = 1", at="0001-01-01 00:00:00+05:00")
+    odd, _ = mail.add("odd", "good")
+    mail.execute("UPDATE mail SET run_at = :at, sent = :at WHERE id = :id", id=odd, at="0001-01-01 00:00:00+05:00")
     live.app.status()
     async with live.worker():
         await mail.until_empty()

@@ -22,7 +22,7 @@ CANCELLED = ("cancelled", "cancelled", None, None)
 
 
 @pytest.fixture
-def make(app_factory: Callable[..., App], database: Database) -> Callable[..., Live]:
+def make(app_factory: Callable[..., App], database: Database, bystanders: None) -> Callable[..., Live]:
     return lambda **job: Live(app_factory, database, **job)
 
 

@@ -20,6 +20,7 @@ from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import SettleResult
 from rowlock.types import BulkResult
+from support.bystanders import NOT_A_BYSTANDER
 from support.databases import Database
 from support.jobtable import LEASE_MS, JobTable
 
@@ -41,7 +42,7 @@ COMPLETE = [
 
 
 @pytest.fixture
-def jobs(migrated_database: Database) -> Iterator[JobTable]:
+def jobs(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -113,7 +114,7 @@ def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     before = jobs.rows()
     assert cancel(jobs, id_, dry_run=True) is State.CANCELLED
     assert cancel(jobs, lease.id, dry_run=True) is State.RUNNING
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(), dry_run=True)) == BulkResult(2, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(values={"job": "a"}), dry_run=True)) == BulkResult(2, 0)
     assert (jobs.rows(), jobs.cancels()) == (before, {})
 
 
@@ -244,7 +245,7 @@ def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(jobs:
     # contract: O4, L7
     held = [lease.id for lease in jobs.running(250)]
     lost = [lease.id for lease in jobs.running(250, lease=timedelta(seconds=1))]
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter())) == BulkResult(500, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(values={"job": "a"}))) == BulkResult(500, 0)
     jobs.clock.move(seconds=1)
     found: list[int] = []
     after: int | None = 0
@@ -263,5 +264,5 @@ def test_the_cancel_request_of_a_deleted_job_is_deleted(jobs: JobTable) -> None:
     [lease] = jobs.running()
     cancel(jobs, lease.id)
     with jobs.db.engine().begin() as connection:
-        connection.execute(schema.job.delete())
+        connection.execute(schema.job.delete().where(NOT_A_BYSTANDER))
     assert (carried(jobs), jobs.cancels()) == ([], {})

@@ -25,7 +25,7 @@ PAST = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
+def live(app_factory: Callable[..., App], database: Database, bystanders: None) -> Live:
     return Live(app_factory, database, workers=8)
 
 
@@ -176,8 +176,8 @@ async def test_a_suspect_that_has_to_wait_is_never_counted_as_started(
     monkeypatch.setattr(AdvisoryLockedRows, "_count", lambda *args: counted.append(args[-1]) or count(*args))
     async with live.worker():
         await handler.has_started("a")
-        mail.add("new", attempt=1)
+        [new] = mail.add("new", attempt=1)
         await handler.has_started("a", "new")
-        assert counted == [1, 3], "a crash at any moment would have counted against row 2"
+        assert counted == [mail.rows()[0].id, new], "a crash at any moment would have counted against row b"
         handler.release("a", "b", "new")
         await mail.until_empty()

@@ -1,4 +1,4 @@
-"""The zones and the SQL mode that a run asks for are in force. tests/unit/test_ci.py shows what a landing asks for."""
+"""The ids, the zones and the SQL mode that a run asks for are in force. tests/unit/test_ci.py shows a landing's."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from rowlock.store import schema
 from support import session_defaults
 from support.databases import Database
+from support.ids import FIRST_IDS
+from support.jobtable import JobTable
 from support.suites import SERVERS
 from support.zygote import run_python
 
@@ -46,3 +49,10 @@ def test_a_forked_process_is_in_the_zone_of_its_environment(tmp_path: Path) -> N
     (tmp_path / "offset.py").write_text("import time; print(time.localtime().tm_gmtoff // 60)")
     for zone, minutes in {"Asia/Tokyo": 540, "America/Phoenix": -420}.items():
         assert int(run_python("offset.py", folder=tmp_path, TZ=zone).stdout) == minutes
+
+
+@pytest.mark.sql(*SERVERS)
+def test_each_table_begins_at_its_own_id(table: JobTable) -> None:
+    numbered = [name for name, each in schema.metadata.tables.items() if each.autoincrement_column is not None]
+    assert set(numbered) == set(FIRST_IDS)
+    assert table.db.run(table.db.dialect.catalog.next_ids, numbered) == FIRST_IDS

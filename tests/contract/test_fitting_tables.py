@@ -23,8 +23,12 @@ from rowlock.store.types import Peek
 from rowlock.worker.claim.producer import Producer
 from rowlock.worker.process import serve, startup
 from support.databases import Database
+from support.ids import FIRST_JOB_ID
 from support.statements import all_statements
 from support.waiting import BOUND, wait_until, wait_until_async
+
+USED_ID = FIRST_JOB_ID + 500
+"""An id that no sequence has reached."""
 
 pytestmark = [pytest.mark.new_database, pytest.mark.rest]
 AppFactory = Callable[..., App]
@@ -81,18 +85,18 @@ async def test_a_start_repairs_what_it_finds(app: App, ping: Any, dialect: str) 
     damages = [
         sa.text("DROP TABLE rowlock_pause"),
         sa.text(f"DROP INDEX rowlock_job_due{on}"),
-        schema.result.insert().values(job_id=500, value="1", expires_at=now),  # its job's id must not come again
+        schema.result.insert().values(job_id=USED_ID, value="1", expires_at=now),  # its id must not come again
     ]
     if dialect != "sqlite":
         damages.append(sa.text("ALTER TABLE rowlock_job DROP CONSTRAINT rowlock_job_state"))
     if dialect == "postgresql":  # logical replication copies rows, but no sequences
-        damages.append(schema.audit.insert().values(id=7, at=now, action="pause", detail="{}", count=1))
+        damages.append(schema.audit.insert().values(id=USED_ID, at=now, action="pause", detail="{}", count=1))
     for damage in damages:
         db.run(lambda conn, _, damage=damage: conn.execute(damage).close())
         assert db.run(migrations.check)
         await start(app)
         assert db.run(migrations.check) == []
-    assert ping.enqueue().id > 500
+    assert ping.enqueue().id > USED_ID
     assert db.run(sequences.behind) == {}
 
 
@@ -136,12 +140,12 @@ async def test_a_start_leaves_a_newer_versions_indexes_alone(app: App, dialect: 
 async def test_sequences_are_repaired_after_a_roll_back(app: App, ping: Any) -> None:
     # contract: S1
     upgrade(db := app.databases["default"], breaking=False)
-    result = schema.result.insert().values(job_id=500, value="1", expires_at=db.clock.host_now())
+    result = schema.result.insert().values(job_id=USED_ID, value="1", expires_at=db.clock.host_now())
     db.run(lambda conn, _: conn.execute(result).close())
     assert db.run(migrations.check)
     await start(app)
     assert db.run(migrations.check) == []
-    assert ping.enqueue().id > 500
+    assert ping.enqueue().id > USED_ID
 
 
 @pytest.mark.main("sqlite")

@@ -21,7 +21,7 @@ only_logic = pytest.mark.databases("sqlite", reason="R3: the database has no par
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
+def live(app_factory: Callable[..., App], database: Database, bystanders: None) -> Live:
     return Live(app_factory, database)
 
 

@@ -55,7 +55,7 @@ class Hanging:
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
+def live(app_factory: Callable[..., App], database: Database, bystanders: None) -> Live:
     return Live(app_factory, database, workers=3, runtime={"shutdown_ms": 50})
 
 

@@ -16,15 +16,19 @@ from rowlock.features.retention import pace, sql, sweep
 from rowlock.features.retention.registry import SWEPT_STATES, own_tables
 from rowlock.store import failed_attempts, schema
 from rowlock.testing import TestApp
+from support.bystanders import NOT_A_BYSTANDER, beside_bystanders
+from support.databases import Database
 from support.rows import NOW
 
 DAY, HOUR, MS = timedelta(days=1), timedelta(hours=1), timedelta(milliseconds=1)
 
 
 @pytest.fixture
-def case(app_factory: Callable[..., App], jobs: JobGroup, ping: Any, engine: sa.Engine) -> Iterator[TestApp]:
+def case(
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, engine: sa.Engine, database: Database
+) -> Iterator[TestApp]:
     app = app_factory(jobs)
-    with TestApp(app, engine=engine, now=NOW) as made:
+    with TestApp(app, engine=engine, now=NOW) as made, beside_bystanders(database):  # TestApp empties the tables
         yield made
 
 
@@ -53,7 +57,7 @@ def add(case: TestApp, state: str, *, age: timedelta, ended: timedelta | None = 
 
 def left(case: TestApp) -> set[int]:
     with case.engine().connect() as conn:
-        return set(conn.execute(sa.select(schema.job.c.id)).scalars())
+        return set(conn.execute(sa.select(schema.job.c.id).where(NOT_A_BYSTANDER)).scalars())
 
 
 def test_every_state_and_own_table_has_a_retention_policy() -> None:
@@ -126,7 +130,7 @@ def test_a_replayed_record_is_not_swept_by_its_old_age_before_it_ran_again(case:
     # contract: N2, O3
     done = ping.enqueue()
     with case.engine().begin() as conn:
-        conn.execute(schema.job.update().values(state="dead", finished_at=NOW, attempt=3))
+        conn.execute(schema.job.update().where(NOT_A_BYSTANDER).values(state="dead", finished_at=NOW, attempt=3))
     case.advance(days=400)
     assert case.sweep().swept == 0
     case.jobs.replay(done.id)
@@ -269,7 +273,7 @@ def test_old_announcements_are_swept(case: TestApp) -> None:
         conn.execute(schema.known_job.insert(), rows)
     assert case.sweep().swept == 2
     with case.engine().connect() as conn:
-        assert len(conn.execute(sa.select(schema.known_job)).all()) == 1
+        assert len(conn.execute(sa.select(schema.known_job).filter_by(job="old")).all()) == 1
 
 
 def test_audit_entries_are_kept_for_ninety_days(case: TestApp) -> None:

@@ -201,12 +201,15 @@ def test_no_error_text_can_fail_a_settlement(jobs: JobTable) -> None:
 
 
 def mixed(leases: list[LeaseRef]) -> list[Settlement]:
+    def number(lease: LeaseRef) -> int:
+        return leases.index(lease) + 1
+
     makers = [
         ack,
-        lambda lease: failed(lease, lease.id * 1_000, error_class=f"C{lease.id}"),
+        lambda lease: failed(lease, number(lease) * 1_000, error_class=f"C{lease.id}"),
         lambda lease: failed(lease, None, summary=f"s{lease.id}"),
-        lambda lease: snooze(lease, lease.id * 10),
-        lambda lease: Settlement(lease.id, lease.token, State.PENDING, "retry", at=NOON + timedelta(days=lease.id)),
+        lambda lease: snooze(lease, number(lease) * 10),
+        lambda lease: Settlement(lease.id, lease.token, State.PENDING, "retry", at=NOON + timedelta(number(lease))),
         lambda lease: Settlement(lease.id, lease.token, State.SUCCEEDED, "drop"),
         lambda lease: Settlement(lease.id, lease.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED),
     ]

@@ -532,13 +532,13 @@ def test_debounce_dedupe_and_schedules_treat_a_sleeping_job_as_active(shop: Shop
         shop.calls.append(n)
 
     t.schedules.put("often", report.prepare(0), "*/10 * * * *", overlap="skip")
-    order.using(key="k").enqueue(1)
+    id = order.using(key="k").enqueue(1).id
     shop.run(report.using(key="d", debounce=1).enqueue(2).id)
     assert len(t.enqueued(report)) == 2
     shop.run(report.using(key="d", debounce=1).enqueue(3).id)
     assert (len(t.enqueued(report)), shop.calls) == (2, [])
     t.schedules.delete("often")
-    shop.run(1, 6)
+    shop.run(id, 6)
     assert (sorted(shop.calls), order.using(key="k").enqueue(4).created) == ([0, 1, 2, 3], False)
 
 
@@ -850,10 +850,10 @@ def test_status_reports_parents_that_wait_for_each_other(shop: Shop) -> None:  #
     def order(ctx: Context, other: str) -> None:
         ctx.child("c", order.using(key=other).prepare(ctx.key))
 
-    order.using(key="a").enqueue("b")
+    id = order.using(key="a").enqueue("b").id
     shop.t.drain()
     assert [each.summary for each in shop.t.app.status().problems if each.kind == "stuck_wait"] == [
-        "2 jobs wait in a cycle: job 1 (order)"
+        f"2 jobs wait in a cycle: job {id} (order)"
     ]
 
 

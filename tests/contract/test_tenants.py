@@ -18,6 +18,7 @@ from rowlock.store import migrations
 from rowlock.testing import TestApp
 from support.cli import commands
 from support.databases import Database, SQLite, make_database
+from support.ids import FIRST_JOB_ID
 from support.live import Live
 from support.queue_tables import FORMS, Queue
 from support.waiting import wait_until, wait_until_async
@@ -343,17 +344,18 @@ def test_sequences_behind_their_rows_are_found_and_repaired(app: App, ping: Any,
     assert [problem.split()[4] for problem in db.run(migrations.check)] == ["rowlock_job", "rowlock_audit"]
     app.migrate()
     assert db.run(migrations.check) == []
-    assert ping.enqueue().id == 11
+    assert ping.enqueue().id == FIRST_JOB_ID + 10
 
 
 @pytest.mark.core
 def test_a_new_job_does_not_inherit_a_copied_result(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: S1, S2
-    run(engine, "INSERT INTO rowlock_result VALUES (41, '7', '2090-01-01 00:00:00.000000')")
+    used = FIRST_JOB_ID + 40
+    run(engine, f"INSERT INTO rowlock_result VALUES ({used}, '7', '2090-01-01 00:00:00.000000')")
     [problem] = app.databases["default"].run(migrations.check)
-    assert "behind the used id 41" in problem
+    assert f"behind the used id {used}" in problem
     assert [app.migrate()["default"] for _ in range(2)] == [["rowlock_job_id_seq"], []]
-    assert ping.enqueue().id == 42
+    assert ping.enqueue().id == used + 1
 
 
 def test_a_copy_gets_its_own_id(

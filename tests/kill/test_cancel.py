@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 import sqlalchemy as sa
 
 from rowlock import State
 from support.story import Table, complaints, logged, mostly_slow, wait_logged
+
+pytestmark = pytest.mark.usefixtures("bystanders")
 
 FAST = {"workers": 6, "poll_ms": 50}
 
@@ -48,7 +51,7 @@ def test_a_cancel_from_another_process_reaches_every_kind_of_handler(kill_kit, e
     table = Table(engine)
     worker = kit.start()
     kit.wait_for("start", 3)
-    command = kit.run("jobs", "cancel", f"{kit.name}:app", "--state", "running", "--by", "ada", "--yes")
+    command = kit.run("jobs", "cancel", f"{kit.name}:app", "--state=running", "--queue=default", "--by", "ada", "--yes")
     assert command.wait() == 0, command.stderr
     kit.wait_for("told: cancelled", 2)
     table.wait(lambda rows: [row.state for row in rows[:2]] == ["cancelled"] * 2, story=kit.story)

@@ -22,6 +22,7 @@ from rowlock.celery.revocations import ANNOUNCE
 from rowlock.errors import DeclarationError
 from rowlock.worker.runtime import this_process
 from support.django_site import Site
+from support.ids import FIRST_JOB_ID
 from support.kill import is_gone
 from support.proxy import Proxy
 from support.waiting import BOUND, wait_until
@@ -486,7 +487,8 @@ from {kit.name} import *
 from rowlock.celery import move
 move.PING_S = 0.1
 enqueue = app.enqueue_many
-app.enqueue_many = lambda calls, **options: enqueue(calls, **options)[0].id == 7 and os.kill(os.getpid(), 9)
+seventh = {FIRST_JOB_ID + 6}
+app.enqueue_many = lambda calls, **options: enqueue(calls, **options)[0].id == seventh and os.kill(os.getpid(), 9)
 celery.rowlock.move({url!r}, (), lambda *_: None)
 """
     assert kit._add([sys.executable, "-c", dies], None, fork=False).wait(60) == -9

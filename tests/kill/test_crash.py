@@ -12,6 +12,8 @@ from support.kill import only_in_workers
 from support.story import Table, complaints, limits, mostly_slow
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("bystanders")
+
 FAST = {"workers": 8, "poll_ms": 50}
 
 

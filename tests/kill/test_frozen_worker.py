@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import time
 
+import pytest
 import sqlalchemy as sa
 
 from support.story import Table, complaints, lease_of, limits, logged, mostly_slow, wait_logged
+
+pytestmark = pytest.mark.usefixtures("bystanders")
 
 LEASE = 3.0
 SOURCE = """
@@ -87,8 +90,8 @@ def test_a_worker_that_froze_past_its_leases_changes_nothing(
     assert {one.job for one in told} == {"ends", "fails", "snoozes", "dies", "sync"}
     if dialect != "sqlite":  # there the timeout ended before the lease did, and may be what is seen first
         kit.wait_for("told: lost", 5)
-    wait_logged(stopped, "WARNING", "job 6 ('goes on'): attempt 1 lost its claim")
-    wait_logged(stopped, "WARNING", "job 7 ('asks'): attempt 1 lost its claim")
+    for job in ("goes on", "asks"):
+        wait_logged(stopped, "WARNING", f"job {table.one(job).id} ({job!r}): attempt 1 lost its claim")
     wait_logged(stopped, "WARNING", "its result was dropped")
     assert not kit.effects("effect")
     assert not logged([stopped], "ERROR"), "nothing failed here"

@@ -20,7 +20,7 @@ from support.shop import only_logic
 from support.story import Table, logged, mostly_slow, wait_logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(300)  # each replacement starts a process
+pytestmark = [pytest.mark.usefixtures("bystanders"), pytest.mark.timeout(300)]  # each replacement starts a process
 
 SUPERVISED = "--processes=1"
 PATIENCE = 90

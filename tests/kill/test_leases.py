@@ -59,7 +59,7 @@ def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine
     assert {row.attempt for row in table.rows()} == {1}
     assert {one.pid for one in kit.effects("start")} == {worker.pid}
     assert len(kit.effects("start")) == 5
-    assert "job 5 ('blocks')" in wait_logged(worker, "WARNING", "event loop blocked")
+    assert f"job {table.one('blocks').id} ('blocks')" in wait_logged(worker, "WARNING", "event loop blocked")
     assert len(logged([worker], "WARNING")) == 1
     assert not logged([idle], "WARNING")
     assert not complaints(kit.workers)

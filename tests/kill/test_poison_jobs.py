@@ -7,14 +7,17 @@ import time
 import pytest
 import sqlalchemy as sa
 
+from support.ids import FIRST_ROW_ID
 from support.kill_tables import TABLES, Rows
 from support.story import Table, complaints
+
+pytestmark = pytest.mark.usefixtures("bystanders")
 
 WORK = """
 def work(ctx: Context) -> None:
     note("start", ctx)
     open(f"begun-{ctx.id}", "w").close()
-    if ctx.id == 4:  # it dies when all its neighbours are in flight, and from then on at once
+    if ctx.id == int(os.environ["POISON"]):  # it dies when all its neighbours are in flight, and from then on at once
         while len([name for name in os.listdir() if name.startswith("begun-")]) < 9:
             time.sleep(0.01)
         open("died", "w").close()
@@ -38,7 +41,7 @@ FORMS = {"lease": "Lease(90)", "row lock": "RowLock()", "advisory lock": 'Adviso
 @pytest.mark.sql("postgresql")
 @pytest.mark.parametrize("held", ["jobs", *FORMS])
 def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
-    kill_kit, engine: sa.Engine, dialect: str, held: str
+    kill_kit, engine: sa.Engine, dialect: str, held: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nine records in flight at once; each may be tried three times."""
     if held == "row lock" and dialect == "sqlite":
@@ -47,9 +50,12 @@ def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     kit = kill_kit(source, job={"workers": 9, "poll_ms": 50})
     rows = None if held == "jobs" else Rows(kit, engine)
     if rows is None:
-        kit.module.job.enqueue_many([None] * 9)
+        ids = [each.id for each in kit.module.job.enqueue_many([None] * 9)]
     else:
-        rows.add("tasks", *({"id": n, "attempt": 1} for n in range(1, 10)))
+        ids = list(range(FIRST_ROW_ID, FIRST_ROW_ID + 9))
+        rows.add("tasks", *({"id": id, "attempt": 1} for id in ids))
+    poison = ids.pop(3)
+    monkeypatch.setenv("POISON", str(poison))
 
     def left() -> int:
         if rows is not None:
@@ -68,8 +74,8 @@ def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
         time.sleep(0.02)
         assert time.monotonic() < until, kit.story()
     dead = [row.id for row in Table(engine).rows() if row.state == "dead"] if rows is None else rows.ids("dead_tasks")
-    assert dead == [4], kit.story()
-    assert {one.record for one in kit.effects("end")} == {1, 2, 3, 5, 6, 7, 8, 9}
-    assert len(kit.effects("start", 4)) == 3
-    assert max(len(kit.effects("start", n)) for n in range(1, 10) if n != 4) <= 3, kit.story()
-    assert not complaints(kit.workers, dead=4)
+    assert dead == [poison], kit.story()
+    assert {one.record for one in kit.effects("end")} == set(ids)
+    assert len(kit.effects("start", poison)) == 3
+    assert max(len(kit.effects("start", id)) for id in ids) <= 3, kit.story()
+    assert not complaints(kit.workers, dead=poison)

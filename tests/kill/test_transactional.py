@@ -11,6 +11,8 @@ import sqlalchemy as sa
 from support.story import Table
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("bystanders")
+
 
 # contract: L8, L1, L7
 @pytest.mark.sql("postgresql")
@@ -41,7 +43,7 @@ def test_whatever_kills_a_worker_each_effect_happens_once(kill_kit, engine: sa.E
         job={"workers": 4, "poll_ms": 50},
     )
     with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE receipt (record int NOT NULL)")
+        connection.exec_driver_sql("CREATE TABLE receipt (record bigint NOT NULL)")
     for job in kit.module.jobs.jobs:
         job.enqueue_many(None for _ in range(15))
     table, dice, worker = Table(engine), random.Random(dialect), None
@@ -83,7 +85,7 @@ def test_a_helper_that_commits_saves_one_row_and_one_job(kill_kit, engine: sa.En
         job={"poll_ms": 50},
     )
     with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE TABLE receipt (record int NOT NULL)")
+        connection.exec_driver_sql("CREATE TABLE receipt (record bigint NOT NULL)")
     kit.module.gift.enqueue()
     table = Table(engine)
     for _ in range(9):  # one worker is killed, and the next is stopped. A stall can cost further attempts

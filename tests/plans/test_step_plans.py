@@ -57,7 +57,7 @@ def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dial
         | {"job_id": id, "name": "wait", "status": "waiting", "kind": "children" if id % 2 else "sleep", "batch_id": id}
         for id in ids
     ]
-    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "waits_for_id": 2} for id in ids]
+    batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "waits_for_id": ids[1]} for id in ids]
     signals = [{"job_id": id, "name": "go", "status": "new", "value": "1", "sent_at": NOON} for id in ids[:200]]
     with engine.begin() as conn:
         if dialect in KEEP_STATISTICS:
@@ -100,8 +100,8 @@ def test_a_claimed_childs_parents_are_found_by_its_id(
             for each in (schema.job, schema.batch, schema.batch_job, schema.step, schema.cancel):
                 conn.exec_driver_sql(f"ANALYZE {'TABLE ' * (dialect in {'mariadb', 'mysql'})}{each.name}")
 
-    read = table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [603, 606])))
-    assert read.answer.keys() == {602, 603}
+    read = table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [ids[602], ids[605]])))
+    assert read.answer.keys() == {ids[601], ids[602]}
     assert max(read.rows, read.pages) <= JOBS / 8, read.plans
 
 

@@ -24,6 +24,7 @@ from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
 from rowlock.store.types import SYSTEM, Claimed, ClaimScope, Clock, LeaseRef, VersionSet
 from support import ready
+from support.bystanders import NOT_A_BYSTANDER
 from support.databases import Database
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
@@ -131,7 +132,7 @@ class JobTable:
         return self.rows([id_])[0]
 
     def rows(self, ids: Iterable[int] | None = None) -> list[sa.Row[Any]]:
-        query = sa.select(schema.job).order_by(schema.job.c.id)
+        query = sa.select(schema.job).where(NOT_A_BYSTANDER).order_by(schema.job.c.id)
         if ids is not None:
             query = query.where(schema.job.c.id.in_(list(ids)))
         with self.db.engine().connect() as connection:

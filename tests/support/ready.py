@@ -16,6 +16,7 @@ from contextlib import closing
 import sqlalchemy as sa
 
 from support.databases import Citus, Database, SQLite
+from support.ids import restart_ids
 
 ANY_TABLE = {
     "postgresql": "SELECT 1 FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema') LIMIT 1",
@@ -26,26 +27,32 @@ META = "INSERT INTO rowlock_meta (name, value) VALUES (:name, :value)"
 _files: list[bytes] = []  # a migrated SQLite file, once there is one
 
 
-def migrate(database: Database, migration: Callable[[], object]) -> None:
-    """Migrate `database`, using the cached schema if the database is empty."""
+def migrate(database: Database, migration: Callable[[], object], *, ids_from_one: bool = False) -> None:
+    """Migrate `database`, using the cached schema if it is empty. Its ids then begin as support/ids.py says."""
     database.is_migrated = True
-    if isinstance(database, SQLite):
-        _migrate_file(database, migration)
-        return
     if database.prepared_tables:
         database.prepared_tables = frozenset()
-        return
+    elif isinstance(database, SQLite):
+        _migrate_file(database, migration, [] if ids_from_one else restart_ids("sqlite"))
+    else:
+        _migrate_on_server(database, migration, [] if ids_from_one else restart_ids(database.dialect))
+
+
+def _migrate_on_server(database: Database, migration: Callable[[], object], first_ids: list[str]) -> None:
     server = database.server
     assert server
     with database.connect() as conn:
         empty = not conn.exec_driver_sql(ANY_TABLE[database.dialect]).all()
         if empty and server.tables:
-            for statement in server.tables:
+            for statement in [*server.tables, *first_ids]:
                 conn.exec_driver_sql(statement)
             conn.execute(sa.text(META), {"name": "installation", "value": new_installation()})
             return
     if empty:
         server.tables = _noted(database, migration)
+        with database.connect() as conn:
+            for statement in first_ids:
+                conn.exec_driver_sql(statement)
     else:
         migration()
 
@@ -62,15 +69,14 @@ def new_installation() -> str:
     return secrets.token_hex(16)
 
 
-def _migrate_file(database: SQLite, migration: Callable[[], object]) -> None:
+def _migrate_file(database: SQLite, migration: Callable[[], object], first_ids: list[str]) -> None:
     path = database.path
     if path.exists() and path.stat().st_size:
         migration()
-    elif _files:
+        return
+    is_copy = bool(_files)
+    if is_copy:
         path.write_bytes(_files[0])
-        with closing(sqlite3.connect(path, isolation_level=None)) as conn:
-            conn.execute("PRAGMA synchronous = OFF")
-            conn.execute("UPDATE rowlock_meta SET value = ? WHERE name = 'installation'", (new_installation(),))
     else:
         migration()
         # A copy is read, not the file itself: to close it would drop all locks that this process has on it, and the
@@ -80,6 +86,12 @@ def _migrate_file(database: SQLite, migration: Callable[[], object]) -> None:
             conn.backup(target)
         _files.append(copy.read_bytes())
         copy.unlink()
+    with closing(sqlite3.connect(path, isolation_level=None)) as conn:
+        conn.execute("PRAGMA synchronous = OFF")
+        if is_copy:
+            conn.execute("UPDATE rowlock_meta SET value = ? WHERE name = 'installation'", (new_installation(),))
+        for statement in first_ids:
+            conn.execute(statement)
 
 
 def _noted(database: Database, migration: Callable[[], object]) -> list[str]:

@@ -135,7 +135,7 @@ class Recipe:
         for file in self.folder.rglob("*.py"):
             tree = ast.parse(_URL.sub(self.url, file.read_text(encoding="utf-8")))
             file.write_text(ast.unparse(_LogEffects().visit(tree)), encoding="utf-8")
-        ready.migrate(self.database, self.app.migrate)
+        ready.migrate(self.database, self.app.migrate, ids_from_one=True)
 
     def load(self, name: str, more: str = "") -> Any:
         """Call `copy`, import `page.py`, and create its tables."""

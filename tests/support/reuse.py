@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from rowlock import App
 from support import ready
 from support.databases import Database, MariaDB, MySQL, PostgreSQL, make_database
+from support.ids import FIRST_IDS, restart_ids
 from support.servers import Server
 
 _idle: dict[str, Reusable] = {}
@@ -77,7 +78,7 @@ class Reusable:
         raise NotImplementedError
 
     def delete_rows(self, conn: sa.Connection) -> None:
-        """Empty all tables, and restart their ids at 1."""
+        """Empty all tables, and restart their ids."""
         raise NotImplementedError
 
 
@@ -98,7 +99,7 @@ class ReusablePostgreSQL(Reusable):
 
     def delete_rows(self, conn: sa.Connection) -> None:
         deletes = "".join(f"DELETE FROM {table};" for table in self.tables)
-        conn.exec_driver_sql(f"{deletes} SELECT setval(seqrelid, seqstart, false) FROM pg_sequence")
+        conn.exec_driver_sql(deletes + ";".join(restart_ids("postgresql")))
 
 
 class ReusableMySQL(Reusable):
@@ -108,11 +109,13 @@ class ReusableMySQL(Reusable):
             (SELECT count(*) FROM information_schema.routines WHERE routine_schema = :name),
             (SELECT count(*) FROM information_schema.tables WHERE table_schema = :name)
     """
-    NEXT_ID = re.compile(r" AUTO_INCREMENT=\d+")
+    NEXT_ID = re.compile(r" AUTO_INCREMENT=(\d+)")
 
     def read_catalog(self, conn: sa.Connection) -> object:
         ddl = {table: conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1] for table in self.tables}
-        self.with_used_ids = {table for table in ddl if self.NEXT_ID.search(ddl[table])}
+        self.with_used_ids = {
+            table for table in FIRST_IDS if self.NEXT_ID.findall(ddl[table]) != [str(FIRST_IDS[table])]
+        }
         others = conn.execute(sa.text(self.OTHER_OBJECTS), {"name": self.database.parsed.database}).one()
         return others, {table: self.NEXT_ID.sub("", ddl[table]) for table in ddl}
 
@@ -121,6 +124,8 @@ class ReusableMySQL(Reusable):
             conn.exec_driver_sql(f"TRUNCATE TABLE {table}")
         for table in self.tables - self.with_used_ids:
             conn.exec_driver_sql(f"DELETE FROM {table}")
+        for statement in restart_ids(self.database.dialect, self.with_used_ids):
+            conn.exec_driver_sql(statement)
 
 
 KINDS: dict[type[Database], type[Reusable]] = {

@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock.store import schema
+from support.bystanders import BYSTANDER, NOT_A_BYSTANDER
 from support.kill import Worker
 from support.waiting import BOUND, wait_until
 
@@ -69,7 +70,7 @@ class Table:
     def rows(self, job: str | None = None) -> list[Any]:
         with self.engine.connect() as connection:
             found = connection.execute(sa.text("SELECT * FROM rowlock_job ORDER BY id")).mappings().all()
-        return [Row(one) for one in found if job in (None, one["job"])]
+        return [Row(one) for one in found if job in (None, one["job"]) and one["job"] != BYSTANDER]
 
     def one(self, job: str) -> Any:
         (row,) = self.rows(job)
@@ -92,8 +93,9 @@ class Table:
         Prefer this to a short lease, which a healthy worker can lose on a busy machine.
         """
         end = datetime.now(UTC) + timedelta(seconds=in_s)
+        running = schema.job.update().where(schema.job.c.state == "running", NOT_A_BYSTANDER)
         with self.engine.begin() as connection:
-            connection.execute(schema.job.update().where(schema.job.c.state == "running").values(lease_expires_at=end))
+            connection.execute(running.values(lease_expires_at=end))
         return end.timestamp()
 
     def states(self, job: str | None = None) -> Counter[str]:
