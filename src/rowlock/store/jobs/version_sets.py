@@ -44,7 +44,7 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
         _store(conn, db, versions)
         if db.in_transaction(conn):  # the write may still be rolled back, so check again next time
             return
-    db.claim_cache.version_sets[versions.id] = host_now
+    db.claim_cache.confirm_version_set(versions.id, host_now)
 
 
 def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
