@@ -33,6 +33,7 @@ from rowlock.worker.process import startup
 from support.cli import commands
 from support.databases import Database
 from support.forks import KILLED, die_after, ended, forked
+from support.ids import FIRST_JOB_ID
 from support.waiting import BOUND, in_threads, wait_until
 
 pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
@@ -136,8 +137,8 @@ def test_a_migration_survives_a_kill_after_each_statement(
     engine.dispose()
     for statement in (
         "ADD COLUMN",
-        "BETWEEN 1 ",
-        "BETWEEN 4 ",
+        f"BETWEEN {FIRST_JOB_ID} ",
+        f"BETWEEN {FIRST_JOB_ID + 3} ",
         "CREATE INDEX",
         "DROP.*job_legacy",
         "DROP COL",

@@ -152,7 +152,7 @@ async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: 
     def send(bodies: list[str]) -> None:
         seen.extend(bodies)
 
-    mail.add("a", "bad", "b", "worse", "c", "fine")
+    ids = mail.add("a", "bad", "b", "worse", "c", "fine")
     odd = {
         "sqlite": ["attempt = 'x'", "run_at = '0000 or so'", "priority = 'high', headers = x'ff00'"],
         "postgresql": ["attempt = 2147483647", "run_at = '-infinity'", "priority = -2147483648, headers = '{'"],
@@ -161,7 +161,7 @@ async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: 
     }[database.dialect]
     if database.dialect in {"mariadb", "mysql"}:
         odd[1] = "run_at = '0001-01-01'"
-    for id_, change in zip((2, 4, 6), odd, strict=True):
+    for id_, change in zip(ids[1::2], odd, strict=True):
         mail.execute(f"UPDATE mail SET {change} WHERE id = {id_}")
     async with live.worker():
         await mail.until_empty()
