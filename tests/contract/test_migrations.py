@@ -39,7 +39,7 @@ from support.waiting import BOUND, in_threads, wait_until
 pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
 JOB = "rowlock_job"
 STEPS = (
-    AddColumn(JOB, sa.Column("weight", sa.Integer)),
+    AddColumn(JOB, sa.Column("weight", sa.BigInteger)),
     Backfill(JOB, "weight = legacy + id", "weight IS NULL", batch_size=3),
     CreateIndex(Index(JOB, "weight", "weight")),
     DropIndex(JOB, "rowlock_job_legacy"),
