@@ -19,7 +19,7 @@ import msgspec
 import pydantic
 import pytest
 from sqlalchemy.ext.automap import automap_base
-from sqlalchemy.ext.declarative import DeferredReflection
+from sqlalchemy.ext.declarative import AbstractConcreteBase, DeferredReflection
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 
 import rowlock.errors as err
@@ -381,7 +381,7 @@ def test_no_refusal_shows_the_value() -> None:  # contract: S6
         assert caught.value.__suppress_context__
 
 
-def test_a_class_counts_as_mapped_before_its_table_is_reflected() -> None:
+def test_a_class_counts_as_mapped_before_sqlalchemy_has_completed_it() -> None:
     class Later(DeclarativeBase):
         pass
 
@@ -391,5 +391,10 @@ def test_a_class_counts_as_mapped_before_its_table_is_reflected() -> None:
     class Automapped(automap_base()):
         __tablename__ = "automapped"
 
+    class Abstract(AbstractConcreteBase, Later):
+        pass
+
+    assert is_mapped(Abstract)
     assert is_mapped(Reflected)
     assert is_mapped(Automapped)
+    Later.registry.dispose()
