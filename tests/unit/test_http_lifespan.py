@@ -16,15 +16,15 @@ def server_of(app: Any) -> http.Http:
     return http.Http(app, HttpSettings(app="shop:api", host="127.0.0.1", port=0), on_end=pytest.fail)
 
 
-async def test_an_application_of_asgi_2_gets_its_shutdown_after_the_jobs() -> None:  # contract: K6
+async def test_the_application_gets_its_shutdown_after_the_jobs() -> None:  # contract: K6
     received: list[str] = []
 
-    async def lifespan(receive: Any, send: Any) -> None:
+    async def app(_scope: Any, receive: Any, send: Any) -> None:
         for _ in range(2):
             received.append((await receive())["type"])
             await send({"type": f"{received[-1]}.complete"})
 
-    server = server_of(lambda _scope: lifespan)
+    server = server_of(app)
     await server.listen()
     assert await server.stop(BOUND)
     assert received == ["lifespan.startup"]
