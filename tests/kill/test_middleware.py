@@ -86,15 +86,16 @@ def test_the_middleware_of_a_factory_runs_in_the_handler_process(kill_kit: Any, 
     def written(file: str) -> list[Any]:
         return sorted(tuple(json.loads(line)) for line in (kit.folder / file).read_text().splitlines())
 
-    assert written("events") == [(2, "t-ann"), (4, None), (5, None)]
+    fine, raised, crashed, dead, without_tenant = (row.id for row in Table(engine).rows())
+    assert written("events") == [(raised, "t-ann"), (dead, None), (without_tenant, None)]
     assert written("spans") == [
-        (1, "succeeded"),
-        (2, "failed"),
-        (2, "failed"),
-        (3, "failed"),
-        (3, "succeeded"),
-        (4, "dead"),
-        (5, "failed"),
+        (fine, "succeeded"),
+        (raised, "failed"),
+        (raised, "failed"),
+        (crashed, "failed"),
+        (crashed, "succeeded"),
+        (dead, "dead"),
+        (without_tenant, "failed"),
     ]
 
 
