@@ -226,6 +226,15 @@ def test_a_worker_claims_only_job_versions_that_it_knows(migrated_database: Data
         assert len(taken) == 401
 
 
+@pytest.mark.sql
+def test_a_single_job_of_another_version_takes_no_place_in_a_claim(table: JobTable) -> None:
+    # contract: S7
+    table.add(1, priority=0, fingerprint="e" * 64)  # a backlog of them would get other statements
+    ours = table.add(1)
+    assert [record.id for record in table.claim(1)] == ours
+    assert not table.peek().due
+
+
 @pytest.mark.databases("sqlite", reason="W5: servers refuse text that is not UTF-8")
 @pytest.mark.parametrize("kind", ["TEXT", "BLOB"])
 @pytest.mark.parametrize("column", ["payload", "headers", "key", "job", "queue", "fingerprint", "error_class"])
