@@ -104,7 +104,7 @@ NEW_VALUE_WINS = {
     ),
     "overrun": Change(
         {"overrun": "1h", "max_attempts": 1},
-        {"overrun": "1ms"},
+        {"overrun": "1ms", "max_attempts": 1},
         lambda run: run.record.category,
         "timed_out",
         ignores_its_timeout,
@@ -123,9 +123,12 @@ NEW_VALUE_WINS = {
     "dedupe_for": Change({}, {"dedupe_for": "1h"}, lambda run: run.job.using(key="k").enqueue(7).created, False),
     "name": Change({"name": "old"}, {"name": "new", "aliases": ["old"]}, lambda run: run.ctx.job, "new"),
     "accepts": Change({"signature": earlier}, {"accepts": [earlier]}, lambda run: run.ctx.arguments["order"], 8),
+}
+# These decide how calls are checked and stored, or when further ones are enqueued. The queued one only has to run.
+STILL_RUNS = {
     "typed": Change({}, {"typed": False}, lambda run: run.ctx.arguments["order"], 7),
     "database": Change({"database": "old"}, {}, state, "succeeded"),  # another name for the same database
-    "schedule": Change(  # these say only when further jobs are enqueued
+    "schedule": Change(
         {},
         {"schedule": HOUR, "start_at": FUTURE, "end_at": FUTURE + HOUR, "overlap": "skip"}
         | {"catch_up": "all", "catch_up_max": "1h"},
@@ -133,7 +136,7 @@ NEW_VALUE_WINS = {
         "succeeded",
     ),
 }
-CHANGES = OLD_VALUE_WINS | NEW_VALUE_WINS
+CHANGES = OLD_VALUE_WINS | NEW_VALUE_WINS | STILL_RUNS
 USUAL = {"name": "work", "max_attempts": 2, "timeout": 60}
 
 
