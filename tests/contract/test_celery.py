@@ -868,6 +868,21 @@ def test_a_task_that_is_revoked_while_it_runs_doesnt_start_again(shop: Shop):
 
 
 @on_sqlite
+def test_a_requeued_task_keeps_the_queue_and_priority_of_its_call(shop: Shop):
+    # contract: Y4
+    @shop.task(bind=True, acks_late=True)
+    def hesitant(self):
+        if not self.request.delivery_info["redelivered"]:
+            raise Reject("later", requeue=True)
+
+    with shop.worker(queues=["celery", "chosen"]):
+        hesitant.apply_async(queue="chosen", priority=3)
+        wait_until(lambda: len(shop.jobs()) == 2)
+        shop.idle()
+    assert [(job.queue, job.priority) for job in shop.jobs()] == [("chosen", 103)] * 2
+
+
+@on_sqlite
 def test_a_sender_doesnt_wait_for_other_senders(shop: Shop):
     # contract: Y1
     # The others may be waiting for a lock or a connection that this sender's transaction holds.

@@ -27,6 +27,7 @@ def shop(app: App) -> App:
     return app
 
 
+@pytest.mark.main("sqlite")
 def test_paging_search_and_delete(shop: App, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: T8 D2
     monkeypatch.setattr(schedules, "PAGE_SIZE", 2)

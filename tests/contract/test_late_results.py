@@ -86,6 +86,7 @@ ENDS: dict[str, tuple[Callable[[Context], Any], str]] = {
 
 
 @only_logic
+@pytest.mark.main("sqlite")  # each ending takes another branch
 @pytest.mark.parametrize("ending", ENDS)
 async def test_unfinished_work_doesnt_succeed(live: Live, ending: str) -> None:
     # contract: R3

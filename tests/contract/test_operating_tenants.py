@@ -231,6 +231,13 @@ def test_commands_change_all_schemas_only_when_told_to(shop: Shop, cli: Cli) -> 
     assert "has no limit 'typo'" in cli("limits", "reset", "typo", "--all-schemas").sentence
 
 
+@pytest.mark.main
+def test_a_commands_limit_counts_for_all_schemas_together(shop: Shop, t: TestApp, cli: Cli) -> None:  # contract: V6
+    shop.outage(t, {"hooli": [4790, 4791]})
+    assert cli("jobs", "purge", "--state", "dead", "--all-schemas", "--yes", "--limit", "4").code == 0
+    assert dead(shop.app) == [0, 0, 0, 1]
+
+
 def test_a_commands_question_names_the_schemas(shop: Shop, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: V6
     for answer, left, stopped in ("n\n", [0, 2, 1, 0], []), ("y\n", [0, 0, 0, 0], ALL):
