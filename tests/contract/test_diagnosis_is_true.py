@@ -55,8 +55,12 @@ class Shop(Live):
     def problems(self) -> set[str]:
         return {each.kind for each in self.app.status(max_wait=0.001).problems}
 
-    def pretend_a_busy_worker(self, *jobs: Any) -> None:
+    def announce(self, *jobs: Any) -> None:
+        """Announce these jobs in advance. A worker does that, too, but it can start its first job before."""
         self.store.run(announce, {JobVersion(row.job, row.fingerprint) for row in map(self.row, jobs)})
+
+    def pretend_a_busy_worker(self, *jobs: Any) -> None:
+        self.announce(*jobs)
         self.store.run(write_alive, "other:1", "0.1.0", {"default": 0})
 
     async def passes_over(self, job: Any) -> None:
@@ -128,6 +132,7 @@ async def test_an_ordered_job_waits_for_the_job_that_is_named(shop: Shop) -> Non
     # contract: H4, F7
     ordered = shop.jobs.job(name="ordered", max_attempts=9, timeout=60, lock="line", ordered=True)(shop.work.handler)
     first, second = ordered.using(delay="1h").enqueue("first"), ordered.enqueue("second")
+    shop.announce(second)
     async with shop.worker():
         await shop.passes_over(second)
         why = await asyncio.to_thread(shop.why, second)
@@ -206,6 +211,7 @@ async def test_a_job_that_waits_for_sqlites_writer_is_not_called_unknown(shop: S
     first, job = shop.alone.enqueue_many(["slow", "next"])
     shop.change(first, priority=1)
     shop.change(job, run_at=PAST)
+    shop.announce(job)
     async with shop.worker():
         await wait_until_async(lambda: shop.started)
         found = await asyncio.to_thread(shop.why, job)
