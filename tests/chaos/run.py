@@ -212,7 +212,8 @@ class Run:
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
         if not options.sagas:
-            self._spot_checks.run_once(spot_checks.takeover)
+            takeover = self._spawn("takeover", self._spot_checks.complete_once, spot_checks.takeover, self._finished)
+            self._wait("checking a takeover", takeover.is_alive)
         if self._has(LOST_CLAIM):
             self._lose_claims()
         self._finished.set()
