@@ -43,7 +43,7 @@ def post() -> None:
 
 
 @pytest.fixture
-def app(app_factory: Callable[..., App]) -> App:
+def app(app_factory: Callable[..., App], bystanders: None) -> App:
     return app_factory(jobs)
 
 
@@ -56,9 +56,9 @@ def test_cancel_takes_one_job_or_many(app: App, table: JobTable) -> None:  # con
     assert app.jobs.cancel(queue="a", dry_run=True) == BulkResult(3, 0)
     assert app.jobs.cancel(queue="a", limit=1) == BulkResult(1, 0)
     assert table.states([first, second, third]) == ["cancelled", "cancelled", "pending"]
-    assert app.jobs.cancel(state="pending") == BulkResult(2, 0)
-    assert table.states([third, other.id]) == ["cancelled"] * 2
-    assert app.jobs.cancel(older_than=timedelta(seconds=0), state=State.RUNNING) == BulkResult(1, 0)
+    assert app.jobs.cancel(state="pending", job="post") == BulkResult(1, 0)
+    assert table.states([third, other.id]) == ["pending", "cancelled"]
+    assert app.jobs.cancel(older_than=timedelta(seconds=0), state=State.RUNNING, queue="a") == BulkResult(1, 0)
     assert table.cancels() == {lease.id: "ada"}
     assert post.using(key="k").enqueue().created
 
@@ -90,7 +90,7 @@ def test_cancel_works_in_the_callers_transaction(
 ) -> None:  # contract: O4, E2
     ids, [lease] = table.add(3), table.running()
     with Session(engine) as session:
-        assert app.jobs.cancel(state="pending", connection=session) == BulkResult(3, 0)
+        assert app.jobs.cancel(state="pending", queue="default", connection=session) == BulkResult(3, 0)
         assert app.jobs.cancel(lease.id, connection=session, by="ada") is State.RUNNING
         assert app.jobs.cancel(ids[0], connection=session) is State.CANCELLED
         session.rollback()
@@ -139,7 +139,7 @@ def test_replacing_a_running_job_is_refused(app: App, table: JobTable, engine: s
         post.using(key="k", debounce="1s").enqueue()  # it becomes the job's successor
     with engine.begin() as connection:  # the cancel is neither this transaction's nor this thread's
         assert not contextvars.Context().run(post.using(connection, key="k").enqueue).created
-    assert [job.id for job in app.jobs.list().items] == [old]
+    assert [job.id for job in table.rows()] == [old]
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has one writer")
@@ -237,13 +237,15 @@ async def test_cancel_works_from_a_coroutine(app: App, table: JobTable, async_en
     try:
         async with async_engine() as engine:
             async with engine.connect() as connection:
-                assert await app.jobs.acancel(state="pending", connection=connection) == BulkResult(3, 0)
+                assert await app.jobs.acancel(state="pending", queue="default", connection=connection) == BulkResult(
+                    3, 0
+                )
                 assert await app.jobs.acancel(lease.id, connection=connection) is State.RUNNING
                 await connection.rollback()
             async with engine.begin() as connection:
                 assert await app.jobs.acancel(ids[0], connection=connection) is State.CANCELLED
         assert await app.jobs.acancel(ids[1]) is State.CANCELLED
-        assert await app.jobs.acancel(state="running", dry_run=True) == BulkResult(1, 0)
+        assert await app.jobs.acancel(state="running", queue="default", dry_run=True) == BulkResult(1, 0)
         with pytest.raises(NotFound):
             await app.jobs.acancel(10_000)
     finally:

@@ -19,6 +19,7 @@ from support.secured import secured
 from support.story import Table, all_on_sqlite, mostly_slow
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("bystanders")
 HEAD = """
 import logging
 import signal
@@ -387,10 +388,10 @@ app = App(os.environ["ROWLOCK_TEST_URL"])
 def work() -> None: ...
 
 app.migrate()
-if not app.jobs.list().items:
+if not app.jobs.list(queue="default").items:
     work.enqueue()
 with app.worker_thread():
-    while app.jobs.list().items[0].state not in {"dead", "succeeded"}:
+    while app.jobs.list(queue="default").items[0].state not in {"dead", "succeeded"}:
         time.sleep(0.05)
 """
     )

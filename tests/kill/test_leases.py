@@ -7,6 +7,7 @@ import sqlalchemy as sa
 
 from support.story import Table, complaints, logged, mostly_slow, wait_logged
 
+pytestmark = pytest.mark.usefixtures("bystanders")
 SERVERS = pytest.mark.databases(
     "postgresql", "mariadb", "mysql", reason="L5: on SQLite the lease covers the timeout instead"
 )

@@ -33,7 +33,7 @@ WAYS = pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls bac
 
 
 @pytest.fixture
-def jobs(migrated_database: Database) -> Iterator[JobTable]:
+def jobs(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
     with JobTable(migrated_database, real_time=True) as made:
         yield made
 

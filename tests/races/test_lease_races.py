@@ -31,7 +31,7 @@ LEASE_MS = 60_000
 
 
 @pytest.fixture
-def jobs(migrated_database: Database) -> Iterator[JobTable]:
+def jobs(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
     # A statement waits for longer at a row than the longest lease that `ShortWait` tries.
     with JobTable(migrated_database, real_time=True, wait_ms=60_000) as made:
         yield made

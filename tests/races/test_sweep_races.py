@@ -18,6 +18,7 @@ from support.databases import Database
 from support.jobtable import JobTable, statements
 from support.races import Blocker, in_background, wait_for_waiters
 
+pytestmark = pytest.mark.usefixtures("bystanders")
 OLD = timedelta(days=8)
 EVERY = timedelta(hours=1)
 

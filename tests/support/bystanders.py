@@ -30,7 +30,14 @@ def beside_bystanders(database: Database) -> Iterator[None]:
     before = _read(database)
     yield
     after = _read(database)
-    assert after == before, f"A bystander was touched. Before: {before}. After: {after}."
+    assert after.keys() == before.keys(), "A bystander was deleted. If `TestApp` did that, add them after it starts."
+    changes = [
+        f"{id}: {column} was {value!r}, and is {after[id][column]!r}"
+        for id, columns in before.items()
+        for column, value in columns.items()
+        if after[id][column] != value
+    ]
+    assert not changes, "A bystander was touched:\n" + "\n".join(changes)
 
 
 def _add(database: Database) -> None:
@@ -47,11 +54,12 @@ def _add(database: Database) -> None:
         conn.execute(schema.known_job.insert(), version | {"pair": BYSTANDER, "announced_at": FUTURE})
 
 
-def _read(database: Database) -> list[sa.Row[Any]]:
-    """Return their rows, and any cancel requests and failed attempts that refer to them."""
+def _read(database: Database) -> dict[int, dict[str, Any]]:
+    """Return their columns by id, with those of any cancel request and failed attempt that refers to them."""
     is_theirs = schema.job.c.job == BYSTANDER
     with_others = schema.job
     for table in schema.cancel, schema.attempt:
         with_others = with_others.outerjoin(table, table.c.job_id == schema.job.c.id)
     with database.connect() as conn:
-        return list(conn.execute(sa.select(with_others).where(is_theirs).order_by(schema.job.c.id)))
+        rows = conn.execute(sa.select(with_others).where(is_theirs))
+        return {row.id: row._asdict() for row in rows}
