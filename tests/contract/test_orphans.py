@@ -196,9 +196,12 @@ def test_a_cancelled_parent_is_kept_until_its_late_child_is_due(orders: Orders) 
     orders.execute("UPDATE rowlock_batch SET ended_at = NULL")
     orders.execute("DELETE FROM rowlock_follow_up")
     orders.ship.using(batch=Batch(first.batch_id, "default", first.id), delay="30d").enqueue("late")
+    unrelated = orders.ship.enqueue("elsewhere").id
+    orders.jobs.cancel(unrelated)
 
     orders.t.advance(days=29)
     orders.t.sweep()
+    assert orders.count(f"rowlock_job WHERE id = {unrelated}") == 0
     orders.t.advance(days=1)
     orders.t.drain()
     assert orders.calls == []
