@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -237,14 +238,23 @@ class World:
         self.endings: Counter[str] = Counter()
         self.forced = 0
         self.has_events = True
+        self.broken_events: list[Exception] = []
+        """The errors that no event means to raise. A saga would survive them, as it does the event "bug"."""
         self._keys = map(str, itertools.count())
         self._one_at_a_time = threading.Lock()
 
     def at(self, key: str, name: str) -> None:
         """Pass a place in a handler."""
-        if self.has_events:
+        if not self.has_events:
+            return
+        try:
             with self._one_at_a_time:
                 self._at(self.orders[key], name, current.get())
+        except (LeaseLost, NameError, TimeoutError):
+            raise
+        except Exception as error:
+            self.broken_events.append(error)
+            raise
 
     def _at(self, order: Order, name: str, attempt: Any) -> None:
         order.has_moved = True
@@ -254,7 +264,7 @@ class World:
             order.children.add(attempt.id)
         if name == "start" and attempt.id in order.slow:
             order.slow.remove(attempt.id)
-            _time_out(attempt)
+            _time_out(attempt, late=timedelta(0))
         elif name == "start" or " in " in name or not order.visits[name]:  # otherwise it only repeats saved steps
             self.visit(order, name, attempt)
 
@@ -322,7 +332,7 @@ class World:
             attempt.ask_to_stop(None)
         elif event == "timeout":
             order.slow.add(attempt.id)
-            _time_out(attempt)
+            _time_out(attempt, late=timedelta(0))
         else:
             if event == "crash":
                 expired = "lease_expires_at = '2001-01-01 00:00:00.000000'"
@@ -366,6 +376,7 @@ class World:
         return list(self.orders.values())
 
     def check(self) -> None:
+        assert not self.broken_events
         for order in self.orders.values():
             order.charged |= order.sent
         dead = {job.id for job in self.jobs.list(state="dead", limit=1000).items}
