@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from rowlock.model.messages.log import log
+from rowlock.worker.monitoring.frames import reading_frames
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.stalls import Stalls
 
@@ -93,8 +94,8 @@ class LoopMonitor:
         if task is not None:
             job = self._job_of(task)
             what = f"task {task.get_name()!r}" if job is None else f"task of {job}"
-        # A documented function, despite the underscore.
-        frame = sys._current_frames().get(self._thread)  # noqa: SLF001
+        with reading_frames():
+            frame = sys._current_frames().get(self._thread)  # noqa: SLF001 - documented
         if frame is not None:
             what += f" at {frame.f_code.co_filename}:{frame.f_lineno}:{frame.f_code.co_name}"
         return what
