@@ -211,6 +211,8 @@ class Run:
         self._wait("draining schedules", lambda: self._query(snapshot.schedule_backlog, since, until))
         self._spot_checks.drained.set()
         self._wait("ending spot checks", lambda: sum(thread.is_alive() for thread in checks))
+        for engine in (self._spot_checks.producer.engine, self._operator.engine):
+            engine.dispose()  # the run's own pools may still be connected to a former primary
         if not options.sagas:
             takeover = self._spawn("takeover", self._spot_checks.complete_once, spot_checks.takeover, self._finished)
             self._wait("checking a takeover", takeover.is_alive)
