@@ -20,10 +20,10 @@ class Garbage:
         self.cycle = self
 
     def __del__(self):  # lets other threads run, as closing a socket does
-        time.sleep(0.0005)
+        time.sleep(0)
 
 def descend(depth):
-    return descend(depth - 1) if depth else time.sleep(0.0001)
+    return descend(depth - 1) if depth else time.sleep(0)
 
 def handler():
     while True:
