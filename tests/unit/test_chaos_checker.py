@@ -656,6 +656,27 @@ def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:
     assert not [each for each in checker.check(evidence.history()) if each.violations]
 
 
+@pytest.mark.parametrize(
+    ("attempt", "requeued_at", "is_excused"),
+    [
+        pytest.param(2, 13, True, id="a second before it was due"),
+        pytest.param(2, 12.5, False, id="too long before"),
+        pytest.param(2, 14.5, False, id="after it had started"),
+        pytest.param(1, 13, False, id="the late report of the failure"),
+    ],
+)
+def test_a_retry_that_is_requeued_without_starting_is_due_a_second_later(
+    attempt: int, requeued_at: float, is_excused: bool
+) -> None:
+    evidence = Evidence()
+    evidence.event("start", "retried").update(at=14, run_at=14)
+    evidence.event("end", "retried").update(at=15)
+    job_id = evidence.rows["retried"]["id"]
+    evidence.log("settled", requeued_at, name="retry.async", job_id=job_id, attempt=attempt, state="pending")
+    [verdict] = (each for each in checker.check(evidence.history()) if each.rule.name == "retries")
+    assert bool(verdict.violations) != is_excused
+
+
 def test_a_short_stall_explains_a_claim_that_missed_a_pause() -> None:
     evidence = Evidence()
     PLANTED["pause: a job is claimed"](evidence)

@@ -7,12 +7,14 @@ from collections import Counter
 from itertools import pairwise
 
 from chaos.causes import SHORT_STALL
-from chaos.history import Claim, History, Row, group, pid_of
+from chaos.history import Claim, Execution, History, Row, group, pid_of
 from chaos.rules.base import Cases, case, label, rule
 
 ROUNDING = 0.002
 """Two times of the database can differ by this much, although they mean the same."""
 JITTER = 0.1
+REQUEUE_DELAY = 1.0
+"""For how many seconds a worker requeues a job that it can't start yet, such as after a failed orphan check (U11)."""
 
 
 @rule("delayed jobs and rows whose enqueue was quick")
@@ -63,18 +65,27 @@ def _due_after_failures(h: History, job: Row) -> Cases:
     base, cap = h.declared(job.job).get("backoff", h.setup.backoff)
     for row in (each for each in h.failed_attempts[job.id] if each.outcome in {"failed", "timed_out", "retry"}):
         failed = h.execution_of(job, row.attempt, row.worker)
-        times = [each.run_at for each in h.executions_by_job[job.id] if each.attempt == row.attempt + 1]
-        if not (failed and times):
+        runs = [each for each in h.executions_by_job[job.id] if each.attempt == row.attempt + 1]
+        if not (failed and runs):
             continue
         longest = h.setup.wait if row.outcome == "retry" else min(cap, base * 2 ** (row.attempt - 1))
         shortest = longest if row.outcome == "retry" else longest * (1 - JITTER)
         stored = h.local(row.ended_at)
         began = max(failed.start, failed.end if failed.end and failed.end <= stored else 0)
-        due = h.local(min(times))
-        holds = began + shortest - h.clock_error <= due <= stored + longest + ROUNDING
-        is_decisive = stored - began + h.clock_error < longest / 2
+        due = h.local(min(each.run_at for each in runs))
+        # Such a requeue can overwrite the time at which the retry was due.
+        postponed = [at + REQUEUE_DELAY + h.clock_error for at in _requeues_before(h, runs[0])]
+        latest = max([stored + longest + ROUNDING, *postponed])
+        holds = began + shortest - h.clock_error <= due <= latest
+        is_decisive = not postponed and stored - began + h.clock_error < longest / 2
         message = f"{label(job)} was due {due - stored:.3f} s after attempt {row.attempt} was stored, not {longest}"
         yield case(holds, message, (failed.start, due) if is_decisive else None)
+
+
+def _requeues_before(h: History, first: Execution) -> list[float]:
+    """Return when workers requeued an attempt without starting it, before its first execution."""
+    of_attempt = (each for each in h.settlements[first.job_id] if each.attempt == first.attempt)
+    return [each.at for each in of_attempt if each.state == "pending" and each.at < first.start]
 
 
 def _sequence(h: History, job: Row) -> Cases:
