@@ -590,6 +590,11 @@ BY_STORED_TIMES = {"delays", "priorities", "retries", "expiry", "wake_ups", "lim
 BY_STORED_TIMES |= {"rescues"}
 
 
+def verdict_of(name: str, evidence: Evidence) -> checker.Verdict:
+    [rule] = (each for each in checker.RULES if each.name == name)
+    return checker.judge(evidence.history(), rule)
+
+
 def test_a_correct_history_passes_every_rule() -> None:
     for verdict in checker.check(Evidence().history()):
         assert verdict.cases, verdict
@@ -601,7 +606,7 @@ def test_a_correct_history_passes_every_rule() -> None:
 def test_a_planted_violation_is_caught(name: str) -> None:
     evidence = Evidence()
     PLANTED[name](evidence)
-    assert name.partition(":")[0] in {each.rule.name for each in checker.check(evidence.history()) if each.violations}
+    assert verdict_of(name.partition(":")[0], evidence).violations
 
 
 @pytest.mark.parametrize("name", [name for name in PLANTED if name.partition(":")[0] in BY_STORED_TIMES])
@@ -609,7 +614,7 @@ def test_a_busy_machine_hides_no_violation_of_a_stored_time(name: str) -> None:
     evidence = Evidence()
     PLANTED[name](evidence)
     evidence.stall(6, 200)
-    assert name.partition(":")[0] in {each.rule.name for each in checker.check(evidence.history()) if each.violations}
+    assert verdict_of(name.partition(":")[0], evidence).violations
 
 
 @pytest.mark.parametrize(
@@ -626,7 +631,7 @@ def test_a_busy_machine_hides_no_violation_of_a_stored_time(name: str) -> None:
 )
 def test_a_case_that_could_not_have_failed_does_not_count(rule: str, spoil: Callable[[Evidence], object]) -> None:
     spoil(evidence := Evidence())
-    assert [each.cases for each in checker.check(evidence.history()) if each.rule.name == rule] == [0]
+    assert verdict_of(rule, evidence).cases == 0
 
 
 @pytest.mark.parametrize(("crash", "is_judged"), [(10.5, False), (11.5, True)])
@@ -634,8 +639,7 @@ def test_a_spot_check_is_judged_until_the_database_fails(crash: float, is_judged
     evidence = Evidence()
     PLANTED["spot_checks: a wrong answer"](evidence)
     evidence.log("fault", 13, kind="database-crash", component="database", start=crash, detail="")
-    [verdict] = (each for each in checker.check(evidence.history()) if each.rule.name == "spot_checks")
-    assert bool(verdict.violations) == is_judged
+    assert bool(verdict_of("spot_checks", evidence).violations) == is_judged
 
 
 @pytest.mark.parametrize("start", [30, 180])
@@ -673,8 +677,7 @@ def test_a_retry_that_is_requeued_without_starting_is_due_a_second_later(
     evidence.event("end", "retried").update(at=15)
     job_id = evidence.rows["retried"]["id"]
     evidence.log("settled", requeued_at, name="retry.async", job_id=job_id, attempt=attempt, state="pending")
-    [verdict] = (each for each in checker.check(evidence.history()) if each.rule.name == "retries")
-    assert bool(verdict.violations) != is_excused
+    assert bool(verdict_of("retries", evidence).violations) != is_excused
 
 
 def test_a_short_stall_explains_a_claim_that_missed_a_pause() -> None:

@@ -151,6 +151,7 @@ def documented() -> Iterator[tuple[Any, str]]:
                 yield method, text + getattr(value, name[1:]).__doc__ if f"`{name[1:]}`" in text else text
 
 
+@pytest.mark.rest
 def test_every_public_function_names_each_parameter() -> None:
     functions = list(documented())
     assert len(functions) > 150
