@@ -661,22 +661,26 @@ def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:
 
 
 @pytest.mark.parametrize(
-    ("attempt", "requeued_at", "is_excused"),
+    ("requeue", "request_kind", "is_excused"),
     [
-        pytest.param(2, 13, True, id="a second before it was due"),
-        pytest.param(2, 12.5, False, id="too long before"),
-        pytest.param(2, 14.5, False, id="after it had started"),
-        pytest.param(1, 13, False, id="the late report of the failure"),
+        pytest.param({}, "jobs", True, id="a second before it was due"),
+        pytest.param({"at": 12.5}, "jobs", False, id="too long before"),
+        pytest.param({"at": 14.5}, "jobs", False, id="after it had started"),
+        pytest.param({"attempt": 1}, "jobs", False, id="the late report of the failure"),
+        pytest.param({"worker": 6}, "jobs", False, id="in a shutdown"),
+        pytest.param({"worker": 6}, "batch", True, id="a batch's member in a shutdown"),
     ],
 )
 def test_a_retry_that_is_requeued_without_starting_is_due_a_second_later(
-    attempt: int, requeued_at: float, is_excused: bool
+    requeue: dict[str, float], request_kind: str, is_excused: bool
 ) -> None:
     evidence = Evidence()
+    evidence.event("request", "retried").update(kind=request_kind)
     evidence.event("start", "retried").update(at=14, run_at=14)
     evidence.event("end", "retried").update(at=15)
-    job_id = evidence.rows["retried"]["id"]
-    evidence.log("settled", requeued_at, name="retry.async", job_id=job_id, attempt=attempt, state="pending")
+    evidence.log("sigterm", 12, worker=6)
+    job = {"name": "retry.async", "job_id": evidence.rows["retried"]["id"], "state": "pending"}
+    evidence.log("settled", **job, **{"at": 13, "attempt": 2, "worker": 7} | requeue)
     assert bool(verdict_of("retries", evidence).violations) != is_excused
 
 

@@ -137,7 +137,6 @@ def test_a_good_page_passes(tmp_path: Path) -> None:
     assert "page.md:34: skipped: it needs a server" in done.stdout
 
 
-@pytest.mark.rest
 @pytest.mark.parametrize(
     ("text", "says"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
+from collections.abc import Iterator
 from itertools import pairwise
 
 from chaos.causes import SHORT_STALL
@@ -73,8 +74,8 @@ def _due_after_failures(h: History, job: Row) -> Cases:
         stored = h.local(row.ended_at)
         began = max(failed.start, failed.end if failed.end and failed.end <= stored else 0)
         due = h.local(min(each.run_at for each in runs))
-        # Such a requeue can overwrite the time at which the retry was due.
-        postponed = [at + REQUEUE_DELAY + h.clock_error for at in _requeues_before(h, runs[0])]
+        # A requeue with a delay overwrites the time at which the retry was due.
+        postponed = [at + REQUEUE_DELAY + h.clock_error for at in _postponements(h, runs[0])]
         latest = max([stored + longest + ROUNDING, *postponed])
         holds = began + shortest - h.clock_error <= due <= latest
         is_decisive = not postponed and stored - began + h.clock_error < longest / 2
@@ -82,10 +83,14 @@ def _due_after_failures(h: History, job: Row) -> Cases:
         yield case(holds, message, (failed.start, due) if is_decisive else None)
 
 
-def _requeues_before(h: History, first: Execution) -> list[float]:
-    """Return when workers requeued an attempt without starting it, before its first execution."""
-    of_attempt = (each for each in h.settlements[first.job_id] if each.attempt == first.attempt)
-    return [each.at for each in of_attempt if each.state == "pending" and each.at < first.start]
+def _postponements(h: History, first: Execution) -> Iterator[float]:
+    """Yield when workers may have requeued an attempt with a delay, before its first execution."""
+    is_in_batch = h.items[first.item].request.kind == "batch"
+    for each in h.settlements[first.job_id]:
+        is_unstarted = each.attempt == first.attempt and each.state == "pending" and each.at < first.start
+        # A shutdown's requeue has no delay. But the orphan check of a batch's member can fail during a shutdown, too.
+        if is_unstarted and (is_in_batch or not h.causes.was_shut_down(each.worker, each.at)):
+            yield each.at
 
 
 def _sequence(h: History, job: Row) -> Cases:
