@@ -30,7 +30,15 @@ from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts import thread_calls
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.handler_processes.messages import Ended as PortableError
-from rowlock.worker.host import Host, HostedAttempt, cover_time_limit, lease_left_s, outlast_lease, since_outage_s
+from rowlock.worker.host import (
+    Host,
+    HostedAttempt,
+    cover_time_limit,
+    lease_left_s,
+    outlast_lease,
+    requested_stop,
+    since_outage_s,
+)
 from rowlock.worker.runtime.event_loop import new_event_loop
 
 __all__ = [
@@ -54,6 +62,7 @@ __all__ = [
     "log",
     "outlast_lease",
     "prepare_process",
+    "requested_stop",
     "run_worker",
     "set_defaults",
     "since_outage_s",

@@ -28,9 +28,10 @@ from chaos.config import LEASE, PADDING, SCHEDULES, WAIT, Config
 from chaos.effects import EffectsLog
 from chaos.tables import Effect, effects
 from rowlock import BatchEnded, Context, Dead, Retry, Snooze
+from rowlock.errors import Stopped
 
 Script = tuple[str, ...]
-_OUTCOMES = {Retry: "retry", Snooze: "snooze", Dead: "dead", asyncio.CancelledError: "stopped"}
+_OUTCOMES = {Retry: "retry", Snooze: "snooze", Dead: "dead", asyncio.CancelledError: "stopped", Stopped: "snooze"}
 
 
 class PlannedFailure(ConnectionError): ...
@@ -96,6 +97,8 @@ def _follow(ctx: Context, item: str, script: Script) -> None:
 def work(ctx: Context, item: str, seconds: float = 0, script: Script = (), account: int = 0) -> str:
     with execution(ctx, item) as id:
         time.sleep(_duration(ctx, script, seconds))
+        if not script and ctx.id % 2:  # the others finish during a shutdown, or after a cancel
+            ctx.raise_if_stopping()
         _follow(ctx, item, script)
         return id
 
@@ -119,6 +122,8 @@ def write(ctx: Context, item: str, seconds: float = 0, script: Script = ()) -> N
         else:
             ctx.session.add(Effect(id, item))  # Rowlock must flush it
         time.sleep(seconds)
+        if not script:
+            ctx.raise_if_stopping()  # the write must be rolled back
         _follow(ctx, item, script)
 
 

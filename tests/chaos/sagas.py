@@ -36,6 +36,7 @@ from chaos.handlers import PlannedBug, PlannedFailure, Script, log
 from chaos.rules.sagas import SAGA_DEADLINE
 from chaos.snapshot import seconds
 from rowlock import App, Call, Context, Dead, RowlockError, Signal
+from support.stops import is_asked_to_stop
 
 if TYPE_CHECKING:
     from chaos.producer import Producer
@@ -110,7 +111,7 @@ class _Attempt:
 
     def step(self, action: str, name: str) -> None:
         if self._holds(action):
-            while not self.ctx.stopping:
+            while not is_asked_to_stop(self.ctx):
                 time.sleep(0.05)
             time.sleep(LINGER)
         self._take_effect(action, name)
@@ -118,7 +119,7 @@ class _Attempt:
     async def astep(self, action: str, name: str) -> None:
         try:
             if self._holds(action):
-                while not self.ctx.stopping:
+                while not is_asked_to_stop(self.ctx):
                     await asyncio.sleep(0.05)
                 await asyncio.sleep(LINGER)
         except asyncio.CancelledError:

@@ -75,11 +75,11 @@ async def act(ctx: Context, action: str = "return", value: str = "") -> str | Dr
     return outcomes.get(action, value)
 
 
-def patient(ctx: Context) -> Retry | None:
+def patient(ctx: Context) -> None:
     """Run on a thread until the worker asks it to stop. The second attempt returns at once."""
-    while ctx.attempt == 1 and not ctx.stop_reason:
+    while ctx.attempt == 1:
+        ctx.raise_if_stopping()
         time.sleep(0.1)
-    return Retry() if ctx.attempt == 1 else None
 
 
 def hangs(ctx: Context, lock: str, once: bool) -> bool:

@@ -15,6 +15,7 @@ from support import middleware
 from support.databases import Database
 from support.jobtable import failing
 from support.live import Live, time_out
+from support.stops import catches_stop, is_asked_to_stop
 from support.story import all_on_sqlite
 from support.waiting import Signals, wait_until, wait_until_async
 
@@ -69,7 +70,7 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            signals["told"].set((ctx.stopping, ctx.stop_reason))
+            signals["told"].set((is_asked_to_stop(ctx), ctx.stop_reason))
             if way == "says nothing":
                 raise
         await asyncio.sleep(0)  # it is cancelled once: it may clean up
@@ -113,7 +114,7 @@ async def test_completed_work_keeps_its_outcome_despite_a_cancel(
 
     def thread(ctx: Context) -> Ack | Dead | Retry | None:
         signals["runs"].set()
-        wait_until(lambda: ctx.stopping)
+        wait_until(lambda: is_asked_to_stop(ctx))
         return answer(way)
 
     job: Any = live.jobs.job(max_attempts=3, timeout=60, name="job")(task if kind == "async" else thread)
@@ -138,7 +139,7 @@ async def test_a_sync_handler_sees_the_cancel_on_its_context(make: Callable[...,
     @live.jobs.job(max_attempts=3, timeout=60, name="job")
     def job(ctx: Context) -> Ack | Dead | Retry | None:
         signals["runs"].set()
-        wait_until(lambda: ctx.stopping)
+        wait_until(lambda: catches_stop(ctx))
         signals["told"].set(ctx.stop_reason)
         return answer(way)
 
@@ -148,7 +149,7 @@ async def test_a_sync_handler_sees_the_cancel_on_its_context(make: Callable[...,
         await live.app.jobs.acancel(done.id)
         await live.ended(done)
     assert signals["told"].value is StopReason.CANCELLED
-    assert live.row(done).state == ("succeeded" if way == "ignores it" else "cancelled")
+    assert live.row(done).state == "cancelled"
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
@@ -168,7 +169,7 @@ async def test_a_handler_that_continues_past_its_time_is_cancelled_not_timed_out
 
     def thread(ctx: Context) -> None:
         signals["runs"].set()
-        wait_until(lambda: ctx.stopping)
+        wait_until(lambda: is_asked_to_stop(ctx))
         time_out()
         signals["end"].wait(60)
 
@@ -216,7 +217,7 @@ async def test_a_job_can_be_cancelled_during_a_drain(make: Callable[..., Live]) 
     @live.jobs.job(max_attempts=3, timeout=60, name="job")
     async def job(ctx: Context) -> None:
         signals["runs"].set()
-        await wait_until_async(lambda: ctx.stopping)
+        await wait_until_async(lambda: is_asked_to_stop(ctx))
         signals["drains"].set()
         await asyncio.Event().wait()
 

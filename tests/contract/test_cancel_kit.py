@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, StopReason
+from rowlock import Ack, App, Context, StopReason
 from rowlock.testing import TestApp
+from support.stops import catches_stop, is_asked_to_stop
 
 Opened = Callable[[App], AbstractContextManager[TestApp]]
 
@@ -46,17 +47,18 @@ def test_a_record_that_is_cancelled_while_it_runs(opened: Opened, is_async: bool
         try:
             await asyncio.sleep(0)
         except asyncio.CancelledError:
-            seen.append((ctx.stopping, ctx.stop_reason))
+            seen.append((is_asked_to_stop(ctx), ctx.stop_reason))
             if gives_in:
                 raise
 
-    def thread(ctx: Context) -> None:
+    def thread(ctx: Context) -> Ack:
         t.jobs.cancel(ctx.id)
-        assert not ctx.stopping
+        assert not catches_stop(ctx)
         t.advance(seconds=1)
-        seen.append((ctx.stopping, ctx.stop_reason))
+        seen.append((catches_stop(ctx), ctx.stop_reason))
         if gives_in:
             raise ValueError
+        return Ack()
 
     job: Any = app.job(max_attempts=3, timeout=60, name="job")(task if is_async else thread)
     with opened(app) as t:

@@ -459,6 +459,7 @@ def test_a_task_knows_its_job_but_cant_take_steps(shop: Shop, how):
 
     @shop.task()
     def stepping():
+        current_context().raise_if_stopping()
         seen.append(current_context().job)
         current_context().step("first", seen.append, "step")
 

@@ -19,6 +19,7 @@ from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live
+from support.stops import catches_stop
 from support.story import all_on_sqlite
 from support.waiting import wait_until
 
@@ -136,7 +137,7 @@ def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: 
     def slow(ctx: Context) -> None:
         case.ran.append(ctx.id)
         case.kit.advance(seconds=31)
-        assert ctx.stopping
+        assert catches_stop(ctx)
 
     @case.jobs.job(max_attempts=1, timeout=30, lease=lease, overrun=3_600, name="slow async")
     async def aslow(ctx: Context) -> None:

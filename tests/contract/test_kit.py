@@ -23,6 +23,7 @@ from rowlock.store.jobs.claim import claim
 from rowlock.testing import TestApp, fault, servers
 from rowlock.worker.registry import JobRegistry
 from support import databases, middleware
+from support.stops import catches_stop
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -356,13 +357,13 @@ def test_time_that_passes_in_a_handler_times_it_out(news: News, opened: Opened, 
             try:
                 await asyncio.Event().wait() if input.id >= 60 else None
             finally:
-                news.ran.append((input.id, ctx.stopping, ctx.stop_reason))
+                news.ran.append((input.id, catches_stop(ctx), ctx.stop_reason))
     else:
 
         @news.jobs.job(max_attempts=2, timeout=60, name="slow")
         def slow(input: Article, ctx: Context) -> None:
             t.advance(seconds=input.id)
-            news.ran.append((input.id, ctx.stopping, ctx.stop_reason))
+            news.ran.append((input.id, catches_stop(ctx), ctx.stop_reason))
 
     with opened() as t:
         slow.enqueue(Article(59))
@@ -412,6 +413,7 @@ def test_a_handler_notices_a_lost_lease_when_the_clock_advances(news: News, engi
         if ctx.attempt == 1:
             execute(t, sa.text("UPDATE rowlock_job SET token = 'of somebody else'"))
             t.advance(minutes=30)
+            assert catches_stop(ctx)
             news.ran.append(ctx.stop_reason)
 
     with news.case(engine=engine, leases="declared") as t:

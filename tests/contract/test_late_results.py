@@ -15,6 +15,7 @@ from rowlock.worker.attempts.stray_tasks import current
 from support.databases import Database
 from support.live import Live, time_out
 from support.queue_tables import FORMS, Queue, skip_missing
+from support.stops import catches_stop
 from support.waiting import wait_until
 
 only_logic = pytest.mark.databases("sqlite", reason="R3: the database has no part in it")
@@ -38,9 +39,10 @@ async def test_finished_work_succeeds_with_a_warning(live: Live, caplog: pytest.
 
     @live.jobs.job(max_attempts=5, timeout=60, keep_result="1d")
     def send(ctx: Context) -> int:
-        assert not ctx.stopping
+        assert not catches_stop(ctx)
         pass_the_timeout()
         ctx.raise_if_lost()
+        assert ctx.stop_reason is None
         mails.append(ctx.attempt)
         return 42
 
@@ -52,14 +54,12 @@ async def test_finished_work_succeeds_with_a_warning(live: Live, caplog: pytest.
 
 
 def leaves_its_loop(ctx: Context) -> None:
-    while not ctx.stopping:
+    while not catches_stop(ctx):
         pass
 
 
-def swallows_its_snooze(ctx: Context) -> None:
-    with suppress(Exception):
-        if ctx.stopping:
-            raise Snooze(0)
+def snoozes_when_stopped(ctx: Context) -> Snooze | None:
+    return Snooze(0) if catches_stop(ctx) else None
 
 
 def swallows_a_steps_exit(ctx: Context) -> None:
@@ -76,8 +76,8 @@ def raises(error: Exception) -> Callable[[Context], None]:
 
 ENDS: dict[str, tuple[Callable[[Context], Any], str]] = {
     "leaves its loop": (leaves_its_loop, "timed_out"),
-    "reads the reason": (lambda ctx: ctx.stop_reason and None, "timed_out"),
-    "swallows its snooze": (swallows_its_snooze, "timed_out"),
+    "is stopped": (Context.raise_if_stopping, "timed_out"),
+    "snoozes when stopped": (snoozes_when_stopped, "timed_out"),
     "swallows a step's exit": (swallows_a_steps_exit, "timed_out"),
     "fails": (raises(OSError()), "timed_out"),
     "gives up": (raises(Dead("no")), "rejected"),
@@ -159,7 +159,7 @@ async def test_a_step_that_leaves_its_loop_at_the_timeout_is_not_saved(live: Liv
         def write_pages() -> int:
             if ctx.attempt == 1:
                 pass_the_timeout()
-            return 24 if ctx.stopping else 100
+            return 24 if catches_stop(ctx) else 100
 
         return getattr(ctx, kind)("pages", write_pages)
 
@@ -195,7 +195,7 @@ async def test_rows_are_deleted_only_if_their_late_handler_is_done(
 
     def one(body: str, ctx: Context) -> None:
         pass_the_timeout()
-        assert not sees_stop or ctx.stopping
+        assert not sees_stop or catches_stop(ctx)
 
     def many(bodies: list[str], ctx: Context) -> list[Ack]:
         one(bodies[0], ctx)

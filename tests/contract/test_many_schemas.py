@@ -30,6 +30,7 @@ from rowlock.worker.maintenance.tenant_poller import GroupPoller
 from support.cli import commands
 from support.databases import Database
 from support.metrics import counted
+from support.stops import is_asked_to_stop
 from support.visitor import Visitor, by_name
 from support.waiting import BOUND, wait_until, wait_until_async, work_for
 
@@ -161,7 +162,7 @@ async def test_schemas_share_the_slots_fairly(make_app: MakeApp) -> None:
     @app.job(name="hold")
     async def hold(ctx: Context) -> None:
         running.append((ctx.schema, done := asyncio.Event()))
-        await wait_until_async(lambda: done.is_set() or ctx.stopping)
+        await wait_until_async(lambda: done.is_set() or is_asked_to_stop(ctx))
 
     hold.using(schema="a").enqueue_many([None] * 30)
     async with app.lifespan():

@@ -14,12 +14,13 @@ import pytest
 from rowlock import App, Context
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.store import failed_attempts
-from rowlock.store.jobs.settle import note_timeout
+from rowlock.store.jobs.settle import note_outcome
 from rowlock.worker.claim import hung_handlers
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live, time_out
 from support.queue_tables import FORMS, Queue, skip_missing
+from support.stops import catches_stop
 from support.visitor import Visitor, by_name
 from support.waiting import Signals, wait_until, wait_until_async
 
@@ -183,7 +184,7 @@ async def test_a_timeout_says_where_the_job_was(
     let_go = Signals()["let go"]
 
     def ship(ctx: Context) -> None:
-        call_the_carrier(lambda: let_go.is_set or (kind == "stops" and ctx.stopping))
+        call_the_carrier(lambda: let_go.is_set or (kind == "stops" and catches_stop(ctx)))
 
     async def aship() -> None:
         time_out()
@@ -215,7 +216,7 @@ def test_a_rescue_completes_a_noted_timeout_and_takes_the_others_for_crashes(tab
 
     def note(id_: int, token: str, delay_ms: int | None) -> None:
         timeout = Settlement(id_, token, State.PENDING, "timed_out", delay_ms, category=ErrorCategory.TIMED_OUT)
-        table.db.run(note_timeout, timeout, 120_000)
+        table.db.run(note_outcome, timeout, 120_000)
 
     note(retried.id, retried.token, 600_000)
     note(last.id, last.token, None)

@@ -14,6 +14,7 @@ from rowlock import Context, Dead
 from rowlock.errors import StepFailed
 from support.live import hang_until_timeout
 from support.shop import Shop, only_logic, open_shop
+from support.stops import is_asked_to_stop
 from support.waiting import wait_until_async, work_for
 
 shop = pytest.fixture(open_shop)
@@ -58,7 +59,7 @@ def test_a_task_group_lets_the_charge_finish(shop: Shop, why: str, place: str) -
         if why == "cancel":
             await shop.t.app.jobs.acancel(ctx.id)
             await asyncio.to_thread(shop.t.advance, 1)
-            await wait_until_async(lambda: ctx.stopping)
+            await wait_until_async(lambda: is_asked_to_stop(ctx))
         await ctx.astep("reserve", decline)
 
     async def body(ctx: Context) -> None:

@@ -24,6 +24,7 @@ from support.databases import Database
 from support.live import Live, hang_until_timeout, time_out
 from support.proxy import Proxy
 from support.races import Blocker
+from support.stops import is_asked_to_stop
 from support.waiting import BOUND, wait_until, wait_until_async
 
 pytestmark = pytest.mark.sql("postgresql")
@@ -169,7 +170,7 @@ async def test_a_timed_out_handler_is_rolled_back(
     def act_sync(ctx: Context, attempt: int) -> None:
         if attempt == 1:
             time_out()
-            wait_until(lambda: ctx.stopping)
+            wait_until(lambda: is_asked_to_stop(ctx))
 
     job = transactional(live, is_async, act_async if is_async else act_sync)
     async with live.worker():
@@ -918,7 +919,7 @@ async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
 
     def thread(ctx: Context) -> None:
         runs.append(ctx.id)
-        wait_until(lambda: ctx.stopping)
+        wait_until(lambda: is_asked_to_stop(ctx))
         if ends == "raises":
             raise ValueError
 

@@ -30,6 +30,7 @@ from support.jobtable import failing
 from support.live import Live
 from support.races import Blocker
 from support.statements import all_statements
+from support.stops import is_asked_to_stop
 from support.waiting import Signals, wait_until, wait_until_async
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
@@ -643,12 +644,12 @@ async def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(make: Ca
         try:
             await asyncio.Event().wait()
         finally:
-            seen.append((ctx.stopping, ctx.stop_reason))
+            seen.append((is_asked_to_stop(ctx), ctx.stop_reason))
 
     @live.jobs.job(max_attempts=1, timeout=60, name="thread")
     def thread(ctx: Context) -> None:
         signals["thread"].set()
-        while ctx.stop_reason is None:
+        while ctx._backend.stop.reason is None:
             signals["never"]._event.wait(0.005)
         raise RuntimeError("stopped half way")
 

@@ -30,7 +30,7 @@ def test_a_cancel_from_another_process_reaches_every_kind_of_handler(kill_kit, e
     @jobs.job(name="sync", max_attempts=3, timeout=30)
     def looks(ctx: Context) -> None:
         note("start", ctx)
-        while not ctx.stopping:
+        while not catches_stop(ctx):
             time.sleep(0.01)
         note(f"told: {ctx.stop_reason}", ctx)
         raise ValueError("it was told to stop")

@@ -110,7 +110,8 @@ def whole():
 
 @task(timeout=1, max_attempts=1)
 def half():
-    while not rowlock.current_context().stopping:
+    while True:
+        rowlock.current_context().raise_if_stopping()
         time.sleep(0.1)
 
 @task(timeout=1, overrun=1)
@@ -147,3 +148,38 @@ def test_late_and_hung_tasks_under_a_supervisor(database: Database, driver: str,
             assert [each.status for each in (whole, half, ship)] == ["SUCCESSFUL", "FAILED", "SUCCESSFUL"]
             assert (whole.return_value, whole.attempts, ship.attempts, texts()) == (42, 1, 2, ["shipped"])
         """)
+
+
+LOG_IN_A_MODEL = """
+import logging, time
+
+class Handler(logging.Handler):
+    def emit(self, record):
+        Note.objects.create(text="logged")
+
+logging.getLogger().addHandler(Handler("WARNING"))
+
+@task(max_attempts=1)
+async def fails_on_the_loop():
+    raise ValueError
+
+@task(timeout=1)
+def ends_late():
+    time.sleep(1.5)
+"""
+
+
+@all_drivers
+def test_a_log_handler_that_uses_the_orm_stops_no_task(database: Database, driver: str, tmp_path: Path) -> None:
+    """Django refuses the handler's query on the event loop."""
+    # contract: R4
+    with Site(tmp_path, database.url, driver) as site:
+        site.run("", migrate=True)
+        with (site.folder / "shop/tasks.py").open("a") as tasks:
+            tasks.write(LOG_IN_A_MODEL)
+        worker = site.worker()
+        site.run("""
+            results = [finished(each.enqueue()) for each in (tasks.fails_on_the_loop, tasks.ends_late)]
+            assert [(each.status, each.attempts) for each in results] == [("FAILED", 1), ("SUCCESSFUL", 1)]
+        """)
+        assert "SynchronousOnlyOperation" in worker.stderr

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from rowlock import Context, JobGroup
 from support.databases import Database
 from support.kill import Worker, only_in_workers
+from support.stops import is_asked_to_stop
 from support.story import Table, complaints, mostly_slow
 from support.waiting import Signal, wait_until
 
@@ -34,7 +35,7 @@ async def test_an_embedded_worker_takes_no_signals_and_stops_when_asked(app_fact
     @jobs.job(name="waits", max_attempts=3, timeout=5)
     async def waits(ctx: Context) -> None:
         running.set()
-        while not ctx.stopping:
+        while not is_asked_to_stop(ctx):
             await asyncio.sleep(0.01)
 
     @jobs.job(name="stops", max_attempts=3, timeout=5)
@@ -129,7 +130,7 @@ def test_a_program_with_a_worker_in_it_keeps_its_own_signal_handlers(
     @jobs.job(name="work", max_attempts=3, timeout=5)
     async def work(ctx: Context) -> None:
         note("start", ctx)
-        while not ctx.stopping:
+        while not is_asked_to_stop(ctx):
             await asyncio.sleep(0.01)
     """
     )

@@ -211,14 +211,13 @@ def test_a_long_django_task_survives_a_deploy(recipe: Recipe) -> None:
     Path("orders/tasks.py").write_text(
         Path("orders/tasks.py").read_text()
         + """
-from rowlock import Snooze, current_context
+from rowlock import current_context
 from support.recipe_faults import printed
 
 @task(max_attempts=1)
 def export():
     printed("exporting")
-    if current_context().stopping:
-        raise Snooze(0)
+    current_context().raise_if_stopping()
 """
     )
     set_up_django(recipe, "config")

@@ -50,7 +50,7 @@ def sync(ctx: Context) -> None:
         hold("late", ctx)
         ctx.raise_if_lost()
         return note("effect", ctx)
-    while not ctx.stopping:
+    while not catches_stop(ctx):
         time.sleep(0.01)
     note("told", ctx)
     try:

@@ -411,9 +411,10 @@ def test_shutdown_and_cancellation_reach_the_process(kill_kit: Any, engine: sa.E
 @jobs.job(name="polite", max_attempts=2, timeout=60, executor="process")
 def polite(ctx: Context) -> None:
     note("start", ctx)
-    while not ctx.stopping:
+    while not catches_stop(ctx):
         time.sleep(0.02)
     note("stopped", ctx)
+    raise Ack
 
 @jobs.job(name="stubborn", max_attempts=2, timeout=60, executor="process")
 def stubborn(ctx: Context) -> None:

@@ -163,7 +163,7 @@ def test_a_repeatedly_crashing_loop_exits_with_code_1(kill_kit, engine: sa.Engin
     @jobs.job(name="work", max_attempts=1, timeout=30)
     async def work(ctx: Context) -> None:
         note("start", ctx)
-        while not ctx.stopping:
+        while not is_asked_to_stop(ctx):
             await asyncio.sleep(0.01)
 
     faults.arm("announcer", RuntimeError("S3CR3T"), 5)

@@ -50,7 +50,7 @@ def call(ctx: Context) -> None:
 @jobs.job(name="export", queue="exports", max_attempts=1, timeout=200)
 def export(ctx: Context) -> None:
     hold("exports", ctx)
-    assert not ctx.stopping
+    assert not is_asked_to_stop(ctx)
 """
 
 

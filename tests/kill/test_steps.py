@@ -118,7 +118,7 @@ def test_a_saga_whose_only_attempt_ends_compensates_only_after_a_cancel(
             if {how != "cancel"}:
                 os._exit(1) if {how == "exit"} else hold("charging", ctx)
             note("charging")
-            while not ctx.stopping:
+            while not is_asked_to_stop(ctx):
                 time.sleep(0.01)
             time.sleep(1)  # longer than the overrun
             note("charged")

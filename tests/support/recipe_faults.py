@@ -12,6 +12,7 @@ from typing import Any
 
 from rowlock import current_context
 from support.effects import effects, note
+from support.stops import is_asked_to_stop
 from support.waiting import wait_until
 
 PLAN = Path("faults.json")
@@ -47,4 +48,4 @@ def _cause(fault: str) -> None:
         os.kill(os.getpgrp(), signal.SIGTERM)
     is_thread = asyncio._get_running_loop() is None
     if is_thread and "celery" not in Path(sys.argv[0]).parts:  # Celery's tasks get no request to stop
-        wait_until(lambda: current_context().stopping, 60)
+        wait_until(lambda: is_asked_to_stop(current_context()), 60)

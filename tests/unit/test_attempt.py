@@ -23,6 +23,7 @@ from rowlock.worker.runtime import fault_points
 from support.middleware import after, before
 from support.scripted import SlotsHarness
 from support.signatures import taking
+from support.stops import is_asked_to_stop
 from support.waiting import wait_until_async
 
 
@@ -161,7 +162,7 @@ async def test_the_deadline_sets_the_reason_before_it_cancels() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            reasons.append((ctx.stopping, ctx.stop_reason))
+            reasons.append((is_asked_to_stop(ctx), ctx.stop_reason))
 
     harness = SlotsHarness(jobs)
     settlement = await harness.run(slow)
@@ -441,7 +442,7 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> Non
 
     @jobs.job(max_attempts=2, timeout=5)
     def looks_at_the_context(ctx: Context) -> None:
-        while ctx.stop_reason is None:
+        while ctx._backend.stop.reason is None:
             release.wait(0.001)
         raise ValueError
 
@@ -451,7 +452,7 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> Non
     await wait_until_async(lambda: all(attempt.begun is not None for attempt in attempts))
     harness.resources.begin_shutdown()
     harness.slots.drain()
-    assert attempts[0].context().stopping, "they see that the worker stops"
+    assert is_asked_to_stop(attempts[0].context()), "they see that the worker stops"
     assert attempts[0].context().stop_reason is None
     harness.slots.cut_off()
     await harness.ended()

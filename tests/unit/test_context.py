@@ -14,6 +14,7 @@ from rowlock.model.attempts.batches import Batch
 from rowlock.model.attempts.context import Context
 from rowlock.model.attempts.stop import Stop, StopLevel, StopReason
 from rowlock.worker.handler_processes.messages import fields_of
+from support.stops import catches_stop
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 
@@ -44,7 +45,7 @@ def test_the_context_has_the_jobs_fields() -> None:
     assert (ctx.attempt, ctx.max_attempts) == (2, 5)
     assert (ctx.run_at, ctx.deadline) == (NOON, NOON + timedelta(seconds=30))
     assert ctx.headers == {"traceparent": "00-1"}
-    assert (ctx.stopping, ctx.stop_reason) == (False, None)
+    assert (catches_stop(ctx), ctx.stop_reason) == (False, None)
     assert context(key=None).key is None
 
 
@@ -89,13 +90,14 @@ def test_stop_reasons_are_strings() -> None:
     assert [str(reason) for reason in StopReason] == ["shutdown", "cancelled", "lost", "timeout"]
 
 
-def test_a_drain_sets_stopping_without_a_reason() -> None:
+def test_the_reason_is_hidden_until_the_handler_is_stopped() -> None:
     # contract: R7, M6
     ctx = context()
     stop(ctx)
-    assert (ctx.stopping, ctx.stop_reason) == (True, None)
+    assert ctx.stop_reason is None
+    assert (catches_stop(ctx), ctx.stop_reason) == (True, StopReason.SHUTDOWN)
     stop(ctx, StopReason.SHUTDOWN)
-    assert (ctx.stopping, ctx.stop_reason) == (True, StopReason.SHUTDOWN)
+    assert (catches_stop(ctx), ctx.stop_reason) == (True, StopReason.SHUTDOWN)
     stop(ctx)
     assert ctx.stop_reason is StopReason.SHUTDOWN
 
@@ -105,6 +107,7 @@ def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
     ctx = context()
     stop(ctx, StopReason.TIMEOUT)
     stop(ctx, StopReason.SHUTDOWN)
+    assert catches_stop(ctx)
     assert ctx.stop_reason is StopReason.TIMEOUT
     stop(ctx, StopReason.LOST)
     assert ctx.stop_reason is StopReason.LOST
@@ -124,7 +127,7 @@ def test_a_sync_handler_sees_the_stop_on_its_thread() -> None:
 
     def handler() -> None:
         started.set()
-        while not ctx.stopping:
+        while not catches_stop(ctx):
             pass
         seen.append(ctx.stop_reason)
 

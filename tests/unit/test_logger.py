@@ -74,6 +74,29 @@ def test_disabled_doesnt_silence_the_logger(caplog: pytest.LogCaptureFixture) ->
     assert lines == [("rowlock", "test_disabled_doesnt_silence_the_logger", "invoice")] * 3
 
 
+@pytest.mark.usefixtures("own_logging")
+def test_a_log_handler_that_raises_stops_no_job(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    # contract: R4
+    class Broken(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            raise OSError
+
+    app = App(f"sqlite:///{tmp_path}/jobs.db")
+
+    @app.job(name="invoice", max_attempts=1, timeout=30)
+    async def invoice() -> None:
+        raise KeyError
+
+    app.migrate()
+    jobs = [invoice.enqueue(), invoice.enqueue()]
+    log.logger.addHandler(Broken())
+    log.logger.setLevel(logging.DEBUG)
+    assert app.run_burst()
+    assert [app.jobs.get(job.id).state for job in jobs] == ["dead", "dead"]
+    app.close()
+    assert capsys.readouterr().err.count("attempt 1 of 1 failed") == 2
+
+
 def test_every_module_uses_the_one_logger() -> None:  # contract: S6
     files = Path(rowlock.__file__).parent.rglob("*.py")
     assert [each.name for each in files if re.search(r'getLogger\((f?"rowlock|__name__)', each.read_text())] == [

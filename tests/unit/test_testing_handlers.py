@@ -11,6 +11,7 @@ from rowlock import App, Context, JobGroup, QueueTable, StopReason
 from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.testing import context, fault
 from rowlock.worker.runtime import fault_points
+from support.stops import catches_stop
 
 app = App()
 
@@ -33,7 +34,7 @@ def test_a_context_has_defaults_of_its_own() -> None:
     before = datetime.now(UTC)
     ctx = context()
     assert (ctx.id, ctx.job, ctx.key, ctx.attempt, ctx.max_attempts) == (1, "test", None, 1, 1)
-    assert (ctx.queue, dict(ctx.headers), ctx.stopping, ctx.stop_reason) == ("default", {}, False, None)
+    assert (ctx.queue, dict(ctx.headers), catches_stop(ctx), ctx.stop_reason) == ("default", {}, False, None)
     assert before <= ctx.run_at <= datetime.now(UTC)
     assert ctx.deadline == ctx.run_at + timedelta(hours=1)
     assert context(attempt=7).max_attempts == 7
@@ -96,8 +97,8 @@ def test_a_context_has_what_is_given() -> None:
 def test_a_context_can_be_stopped() -> None:
     # contract: R7
     ctx = context(stop_reason=StopReason.SHUTDOWN)
-    assert (ctx.stopping, ctx.stop_reason) == (True, StopReason.SHUTDOWN)
-    assert (context(stopping=True).stopping, context(stopping=True).stop_reason) == (True, None)
+    assert (catches_stop(ctx), ctx.stop_reason) == (True, StopReason.SHUTDOWN)
+    assert (catches_stop(context(stopping=True)), context(stopping=True).stop_reason) == (True, None)
 
 
 @pytest.mark.parametrize("attempt", [0, 6, -1])

@@ -16,7 +16,7 @@ def _timeout(h: History, job: Row) -> float:
 
 
 def _allowed_delay(h: History, job: Row) -> float:
-    """Return for how long after its timeout a handler can still succeed. The workload's never check `ctx.stopping`."""
+    """Return for how long after its timeout a handler can still succeed. Those that hang never get `Stopped`."""
     declared = h.declared(job.job)
     return declared.get("overrun", OVERRUN) if declared.get("on_thread") and not declared.get("transactional") else 0
 

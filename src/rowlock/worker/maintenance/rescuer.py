@@ -52,8 +52,8 @@ class Rescuer(Service):
         crashed = not self.health.outage.is_recent
         rescued = await self.query(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
         if rescued:
-            # The others had no attempts left. Each of them gets a line of its own.
-            if requeued := sum(record.state is State.PENDING for record in rescued):
+            # The others have a known outcome, or no attempts left. Each of them gets a line of its own.
+            if requeued := sum(record.state is State.PENDING and record.outcome is None for record in rescued):
                 log.warning("database %r: requeued %s whose worker is gone", self.db.name, pluralize(requeued, "job"))
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})

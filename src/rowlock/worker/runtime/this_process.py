@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import secrets
 import socket
@@ -79,3 +80,8 @@ def flush_each_line() -> None:
     printed: Any = sys.stdout
     with suppress(AttributeError):  # the program may have replaced it
         printed.reconfigure(line_buffering=True)
+
+
+def exit_after(seconds: float) -> None:
+    """End the process by then, with code 1. This timer needs neither the GIL nor a writable log, and works as PID 1."""
+    faulthandler.dump_traceback_later(seconds, exit=True, file=os.open(os.devnull, os.O_WRONLY))
