@@ -29,7 +29,7 @@ from rowlock.store.jobs.own_cancels import separate_caller
 from rowlock.testing.running_attempts import _poll_cancel, _time_out
 from rowlock.worker.attempts.stray_tasks import current
 from support.shop import Shop, only_logic, open_shop
-from support.stops import is_asked_to_stop
+from support.stops import catches_stop
 
 shop = pytest.fixture(open_shop)
 # An event that enqueues runs inside the handler, so it looks like an enqueue between steps.
@@ -152,7 +152,7 @@ def declare(world: World) -> dict[str, Any]:  # noqa: C901 - many small handlers
         world.orders[key].at_point.add(ctx.id)
         ctx.point_of_no_return()
         at(key, "before shipped")
-        if not is_asked_to_stop(ctx):
+        if not catches_stop(ctx):
             ctx.step("ship", act, key, "shipped", ctx.id)
             at(key, "after shipped")
 
