@@ -15,7 +15,7 @@ def test_the_page_on_errors_is_complete() -> None:
     there = {name for name, value in vars(errors).items() if _is_error(value)}
     rows = [line.split("|")[1] for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     told = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
-    assert told == there - {"RowlockError"}
+    assert told == there - {"RowlockError"} | {"Stopped"}
 
 
 def _is_error(value: object) -> bool:

@@ -41,17 +41,27 @@ def attached(told: list[str]) -> Signals:
 def test_an_immediately_repeated_signal_is_ignored(clock: list[float]) -> None:
     told = list[str]()
     handler = attached(told)
-    handler._handle(signal.SIGTERM, None)
+    handler._handle(signal.SIGINT, None)
     clock[0] += DUPLICATE_SIGNAL_S / 2
-    handler._handle(signal.SIGTERM, None)
-    handler._handle(signal.SIGTERM, None)
+    handler._handle(signal.SIGINT, None)
+    handler._handle(signal.SIGINT, None)
     assert told == ["gate", "stop"]
     clock[0] += DUPLICATE_SIGNAL_S
     with pytest.raises(Left):
-        handler._handle(signal.SIGTERM, None)
+        handler._handle(signal.SIGINT, None)
 
 
-def test_a_different_signal_always_counts_as_the_second(clock: list[float]) -> None:
+@pytest.mark.parametrize("first", [signal.SIGTERM, signal.SIGINT])
+def test_a_further_sigterm_is_ignored(clock: list[float], first: int) -> None:
+    told = list[str]()
+    handler = attached(told)
+    handler._handle(first, None)
+    clock[0] += 10
+    handler._handle(signal.SIGTERM, None)
+    assert told == ["gate", "stop"]
+
+
+def test_sigint_after_sigterm_is_never_a_duplicate(clock: list[float]) -> None:
     handler = attached([])
     handler._handle(signal.SIGTERM, None)
     with pytest.raises(Left):
