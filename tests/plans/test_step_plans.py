@@ -105,6 +105,35 @@ def test_a_claimed_childs_parents_are_found_by_its_id(
     assert max(read.rows, read.pages) <= JOBS / 8, read.plans
 
 
+@pytest.mark.sql("mariadb", "mysql")
+def test_the_children_of_a_first_fan_out_are_checked_without_their_siblings(
+    table: JobTable, engine: sa.Engine, dialect: str
+) -> None:  # contract: U11, S5
+    if dialect in {"mariadb", "mysql"}:  # keep the statistics of empty tables
+        with engine.begin() as conn:
+            for each in (schema.batch, schema.batch_job, schema.step):
+                conn.exec_driver_sql(f"ALTER TABLE {each.name} STATS_AUTO_RECALC = 0")
+                conn.exec_driver_sql(f"ANALYZE TABLE {each.name}")
+    parent, *children = table.add(3 * JOBS)
+    step = {"name": "c", "kind": "children", "status": "waiting", "number": 0, "value": "null"}
+    with engine.begin() as conn:
+        conn.execute(schema.batch.insert().values(id=7, job="", request="", created_at=NOON, parent_id=parent))
+        conn.execute(schema.batch_job.insert(), [{"batch_id": 7, "job_id": id} for id in children])
+        conn.execute(schema.step.insert().values(job_id=parent, batch_id=7, started_at=NOON, saved_at=NOON, **step))
+        conn.execute(schema.cancel.insert().values(job_id=parent, asked_at=NOON))
+        conn.execute(schema.job.update().where(schema.job.c.id != parent).values(batch_id=7))
+        if dialect == "postgresql":  # it takes no index hint, so a claim of 64 reads all members until autovacuum comes
+            conn.exec_driver_sql("ANALYZE rowlock_job, rowlock_batch, rowlock_batch_job")
+
+    def check(conn: sa.Connection, db: Any, claimed: list[int]) -> None:
+        read = measure(conn, lambda: orphans.find(conn, db, claimed))
+        assert read.answer.keys() == set(claimed)
+        assert read.rows <= 15 * len(claimed), read.plans
+
+    for size in (1, 4, 16, 64):
+        table.db.run(check, children[600 : 600 + size])
+
+
 @pytest.mark.databases("postgresql", reason="S5: its plan for a join changes with the data")
 def test_counting_sleeping_workflows_reads_no_finished_job(table: JobTable) -> None:  # contract: S5, H6
     sleeping = 1_500
