@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import sqlalchemy as sa
@@ -13,6 +14,7 @@ from rowlock.errors import DatabaseBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
 from support.jobtable import JobTable
+from support.proxy import Proxy
 from support.urls import plain
 from support.waiting import BOUND, wait_until
 
@@ -172,3 +174,72 @@ def test_type_lookups_stay_fast_after_a_session_reset(app_factory: Callable[...,
     with app.worker_thread():
         wait_until(lambda: len(seen) == 3)
     assert seen == ["off"] * 3
+
+
+# contract: V5
+@CLUSTER
+@pytest.mark.parametrize(
+    ("distributed", "warnings"), [("", 0), ("shop", 1), ("acme", 1), ("jobs", 1), ("shop jobs acme", 0)]
+)
+def test_the_start_warns_once_of_jobs_on_the_coordinator(
+    app_factory: Callable[..., App],
+    database: Database,
+    caplog: pytest.LogCaptureFixture,
+    distributed: str,
+    warnings: int,
+) -> None:
+    settings = {"database": {"default": {"url": database.url, "schema": "jobs", "schemas": ["acme"]}}}
+    app = app_factory(migrate=False, settings=settings)
+    citus.run(
+        database.parsed,
+        "SET citus.enable_schema_based_sharding = off",
+        *(f"CREATE SCHEMA {name}" for name in ("shop", "jobs", "acme")),
+        *(f"SELECT citus_schema_distribute('{name}')" for name in distributed.split()),
+        "CREATE TABLE shop.orders (id int)",
+    )
+
+    @app.job(max_attempts=1, timeout=30)
+    def ping() -> None: ...
+
+    app.migrate()
+    with app.worker_thread():
+        ping.wait_result(ping.enqueue().id, timeout=BOUND)
+    assert caplog.text.count("on the coordinator") == warnings
+
+
+# contract: V5, L8
+@CLUSTER
+@pytest.mark.new_database
+@pytest.mark.parametrize("node", [1, 2])  # the jobs are on one of them
+def test_a_job_commits_with_its_rows_although_a_nodes_answer_is_lost(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, node: int
+) -> None:
+    app, url, address = app_factory(), database.parsed, citus.nodes(database.parsed)[node]
+    [[customer]] = citus.run(
+        url,
+        "CREATE TABLE public.ledger (customer int, note text)",
+        "SELECT create_distributed_table('public.ledger', 'customer', shard_count := 2)",
+        "SELECT min(n) FROM generate_series(1, 20) n JOIN pg_dist_shard_placement"
+        f" ON shardid = get_shard_id_for_distribution_column('public.ledger', n) AND nodeport = {address.port}",
+    )
+
+    @app.job(max_attempts=3, timeout=30, transactional=True)
+    def charge(ctx: Context) -> None:
+        ctx.connection.exec_driver_sql(f"INSERT INTO public.ledger VALUES ({customer}, 'charged')")
+
+    with Proxy(address) as proxy:
+        through = f"SELECT nodeid, 'host=127.0.0.1 port={proxy.port}' FROM pg_dist_node WHERE nodeport = {address.port}"
+        citus.run(url, f"INSERT INTO pg_dist_poolinfo {through}")
+        try:
+            proxy.after(b"'ordered'", "reset", commit=True)
+            with suppress(sa.exc.DBAPIError), engine.begin() as conn:
+                id_ = charge.using(conn).enqueue().id
+                conn.exec_driver_sql(f"INSERT INTO public.ledger VALUES ({customer}, 'ordered')")
+            assert proxy.cut.is_set
+            proxy.after(b"'charged'", "reset", commit=True)
+            with app.worker_thread():
+                charge.wait_result(id_, timeout=BOUND)
+            assert proxy.cut.is_set
+            assert sorted(citus.run(url, "SELECT note FROM public.ledger")) == [("charged",), ("ordered",)]
+        finally:
+            citus.run(url, "DELETE FROM pg_dist_poolinfo", "DROP TABLE public.ledger")

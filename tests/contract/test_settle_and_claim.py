@@ -46,6 +46,11 @@ def test_one_commit_claims_and_settles_only_what_is_held(migrated_database: Data
         assert (len(sent) if jobs.db.dialect.name == "postgresql" else sent.count("COMMIT")) == 1
 
 
+def name_of(function: object) -> str | None:
+    """Return the name of a store function. Some services pass a `partial`, which has none."""
+    return getattr(function, "__name__", None)
+
+
 def backlog(live: Live, number: int, handler: Callable[[int], object] = lambda _: None) -> list[int]:
     @live.jobs.job(max_attempts=2, timeout=30)
     async def work(n: int) -> None:
@@ -65,7 +70,7 @@ async def test_a_backlog_is_settled_by_its_claims(
     monkeypatch.setattr(settler, "MAX_DEFER_S", 600)
 
     async def faulty(function: Any, *args: Any, **kwargs: Any) -> Any:
-        successes = [each.id for each in args[-1]] if function.__name__ == "settle_and_claim" else []
+        successes = [each.id for each in args[-1]] if name_of(function) == "settle_and_claim" else []
         carried.extend(successes)
         if fault is None or ids[-1] not in successes:
             return await arun(function, *args, **kwargs)
@@ -109,9 +114,9 @@ async def test_a_slow_claim_writes_its_settlements_alone(
     carried, alone = list[int](), list[int]()
 
     async def slow(function: Any, *args: Any, **kwargs: Any) -> Any:
-        if function.__name__ == "settle":
+        if name_of(function) == "settle":
             alone.extend(each.id for each in args[0])
-        elif function.__name__ == "settle_and_claim" and args[-1]:
+        elif name_of(function) == "settle_and_claim" and args[-1]:
             carried.extend(each.id for each in args[-1])
             until = asyncio.get_running_loop().time() + 1.5 * settler.MAX_DEFER_S
             await wait_until_async(lambda: asyncio.get_running_loop().time() > until)
