@@ -157,8 +157,8 @@ async def test_middleware_can_roll_back_at_a_stop_but_cannot_hide_it(live: Live)
 
 @only_logic
 @pytest.mark.main("sqlite")
-@pytest.mark.parametrize("place", ["step", "handler"])
-async def test_a_step_that_finishes_beside_a_stopped_task_group_is_saved(live: Live, place: str) -> None:
+@pytest.mark.parametrize("place", ["step", "handler", "gather"])
+async def test_a_step_that_finishes_beside_stopped_tasks_is_saved(live: Live, place: str) -> None:
     # contract: R7, U6
     @live.jobs.job(max_attempts=1, timeout=60)
     async def order(ctx: Context) -> None:
@@ -174,11 +174,14 @@ async def test_a_step_that_finishes_beside_a_stopped_task_group_is_saved(live: L
         async def export() -> None:
             await is_charging.wait()
             await asyncio.to_thread(meet_a_deploy, live, ctx)
+            if place == "gather":  # it drops the second `Stopped`
+                await asyncio.gather(check(), check())
             async with asyncio.TaskGroup() as group:
                 group.create_task(check())
                 group.create_task(check())
 
-        await asyncio.gather(ctx.astep("charge", charge), ctx.astep("export", export) if place == "step" else export())
+        charging = ctx.astep("charge", charge)
+        await asyncio.gather(charging, export() if place == "handler" else ctx.astep("export", export))
 
     job = order.enqueue()
     await run_one_attempt(live)
