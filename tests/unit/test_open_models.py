@@ -81,7 +81,8 @@ def test_a_model_comes_back_as_it_was(tp: Any, value: Any) -> None:
 
 def test_a_declared_model_is_plain_json_with_its_defaults() -> None:
     click = Click(type="a", more=None)
-    assert json.loads(codec(Click).encode(click)) == {"type": "a", "color": "red", "id": str(click.id), "more": None}
+    stored = json.loads(codec(Click).encode(click))
+    assert stored == {"type": "a", "color": "red", "id": str(click.id), "more": None, "$unset": ["color", "id"]}
     assert codec(counts := pydantic.RootModel[dict[str, int]]).encode(counts({"a": 1})) == '{"a":1}'
     assert codec(Events).decode('[{"type": "a", "more": 1}]') == Events([Event(type="a", more=1)])
 
