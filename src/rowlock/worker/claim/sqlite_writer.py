@@ -165,5 +165,5 @@ class WriterClaimer:
         return self._slots.start_claimed(records, sent)
 
     def _leave(self, attempt: Attempt) -> None:
-        if any(part.token == self.writer.token for part in attempt.parts):
+        if attempt.token == self.writer.token:
             self.writer.leave(self._slots.resources.loop)
