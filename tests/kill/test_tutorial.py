@@ -223,10 +223,18 @@ def test_the_readme_works_from_a_wheel_with_a_password_and_after_a_restart(
 @pytest.mark.timeout(300)
 def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_path: Path) -> None:
     people.append(person := Newcomer([ROOT / "README.md"], Path(sys.executable).parent, tmp_path))
-    *first, settings, tasks, workflow, enqueue = person.blocks
+    *first, mailer, settings, tasks, workflow, enqueue = person.blocks
     for block in first:
         person.does(block)
     person.sees("invoice for order 7")
+    assert person.ends(signal.SIGTERM) == 0
+
+    person.does(mailer)
+    person.starts("rowlock run mailer:app")
+    person.sees("ready:")
+    with closing(sqlite3.connect(tmp_path / "shop.db", timeout=BOUND, isolation_level=None)) as connection:
+        connection.execute("INSERT INTO mail (address) VALUES ('ann@example.org')")
+    person.sees("mail to ann@example.org")
     assert person.ends(signal.SIGTERM) == 0
 
     person.runs(["python", "-m", "django", "startproject", "mysite", "."])
@@ -240,7 +248,7 @@ def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_p
     assert person.ends(signal.SIGTERM) == 0
 
     person.does(tasks)
-    person.starts("celery -A tasks worker")
+    person.starts("celery -A tasks:celery worker")
     person.runs(["python", "-c", "from tasks import remind; remind.delay(7)"])
     person.sees("reminder for order 7")
     assert person.ends(signal.SIGTERM) == 0

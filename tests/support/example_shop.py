@@ -2,6 +2,7 @@
 
 # ruff: noqa: F401 - the examples use these imports
 
+from datetime import datetime
 from types import SimpleNamespace
 
 from fastapi import FastAPI, Request
@@ -9,7 +10,28 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from rowlock import Access, App, Backoff, Context, Cron, Dead, Every, JobGroup, Published, Retry, Signal, Snooze
+from rowlock import (
+    Access,
+    AdvisoryLock,
+    App,
+    Archive,
+    Backoff,
+    Context,
+    Cron,
+    Dead,
+    Every,
+    JobGroup,
+    Lease,
+    Lifecycle,
+    Published,
+    QueueTable,
+    Retention,
+    Retry,
+    RowLock,
+    Signal,
+    Snooze,
+    Ttl,
+)
 from rowlock.testing import TestApp
 from support.examples import BAD_ID
 
@@ -24,6 +46,25 @@ class Base(DeclarativeBase): ...
 class Order(Base):
     __tablename__ = "customer_order"
     id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class MailColumns:
+    id: Mapped[int] = mapped_column(primary_key=True)
+    account: Mapped[int]
+    body: Mapped[str]
+    status: Mapped[str | None]
+    created_at: Mapped[datetime | None]
+    not_before: Mapped[datetime | None]
+    locked_until: Mapped[datetime | None]
+    sent_at: Mapped[datetime | None]
+
+
+class Mail(MailColumns, Base):
+    __tablename__ = "mail"
+
+
+class OldMail(MailColumns, Base):
+    __tablename__ = "old_mail"
 
 
 # --- the shop's own functions -----------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ import textwrap
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -124,6 +125,10 @@ def run_in_shop(example: Example) -> None:
         declared = [value for name, value in names.items() if name not in given and isinstance(value, Job)]
         for job in declared:
             _run_to_its_end(job, shop)
+        if "mails" in names:
+            _consume_a_mail(shop)
+        if "app.lifecycle(" in example.code:
+            _sweep_an_old_mail(shop)
         if "api" in names:
             _open_dashboard(shop.api)
         run.require_complete()
@@ -143,6 +148,25 @@ def _run_to_its_end(job: Job[Any, Any], shop: ModuleType) -> None:
             kit.drain(job=job, limit=1, schedules=False)
         if (state := kit.jobs.get(enqueued[0].id).state) != "succeeded":
             raise BadPage(f"{job.name} is {state}, and should have succeeded")
+
+
+def _consume_a_mail(shop: ModuleType) -> None:
+    with TestApp(shop.app) as kit:
+        _add_mail(kit, shop)
+        assert kit.drain() == 1
+
+
+def _sweep_an_old_mail(shop: ModuleType) -> None:
+    with TestApp(shop.app) as kit:
+        for at in (kit.now, kit.now - timedelta(days=100)):
+            _add_mail(kit, shop, status="sent", created_at=at, sent_at=at)
+        assert kit.sweep().swept == 1
+
+
+def _add_mail(kit: TestApp, shop: ModuleType, **columns: object) -> None:
+    shop.Base.metadata.create_all(kit.engine())
+    with kit.engine().begin() as connection:
+        connection.execute(shop.Mail.__table__.insert().values(account=GOOD_ID, body="Welcome", **columns))
 
 
 def _open_dashboard(api: Any) -> None:

@@ -23,6 +23,7 @@ def test_thirty_calls_have_an_example() -> None:
     owners = {each.owner for each in EXAMPLES}
     assert len(owners) >= 30
     assert {"JobDecorators.job", "ConfiguredJob.enqueue", "ConfiguredJob.using", "Context.step"} <= owners
+    assert {"QueueTable", "RowLock", "Lease", "AdvisoryLock", "Ttl", "Archive"} <= owners
 
 
 def test_an_example_is_short() -> None:

@@ -33,6 +33,12 @@ class RetentionDeclarations:
         A row stays while another row refers to it. A cascade runs only if the table has no archive, and if the cascade
         can't reach a table with a lifecycle, a floor or a subscription.
 
+        Examples:
+            ```python
+            sent_mail = Retention("7d", only_when={"status": "sent"})
+            app.lifecycle(Mail, Lifecycle("transient", retention=sent_mail))
+            ```
+
         Args:
             table: A SQLAlchemy Table, a mapped class or a Django model, with a primary key.
             lifecycle: The class of its rows, and when they are deleted.

@@ -29,6 +29,16 @@ class Lease:
 
     `seconds` is the lease duration, 100 ms..2 days. The default is `job.lease_ms` if the settings give it, else 30 s.
     For a transactional handler on SQLite, the default also covers the timeout. Raises `DeclarationError`.
+
+    Examples:
+        ```python
+        mails = QueueTable(Mail, id="id", payload="body", lease="locked_until", claim=Lease(60))
+
+
+        @app.subscribe(mails, timeout="5m")
+        def send(body: str) -> None:
+            send_mail(body)
+        ```
     """
 
     seconds: float | None
@@ -44,7 +54,18 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class RowLock:
-    """Claims a row with a row lock in an open transaction. Works on PostgreSQL, MySQL and MariaDB."""
+    """Claims a row with a row lock in an open transaction. Works on PostgreSQL, MySQL and MariaDB.
+
+    Examples:
+        ```python
+        mails = QueueTable(Mail, id="id", payload="body", claim=RowLock())
+
+
+        @app.subscribe(mails, timeout=10)
+        def send(body: str) -> None:
+            send_mail(body)
+        ```
+    """
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -54,6 +75,16 @@ class AdvisoryLock:
     `template` is the key with columns in braces, for example "accounts-{account}". Write a brace itself as `{{` or
     `}}`. Without a column, all rows have the same key. 1..1,024 bytes, without formats, conversions and attributes.
     Raises `DeclarationError`.
+
+    Examples:
+        ```python
+        mails = QueueTable(Mail, id="id", payload="body", claim=AdvisoryLock("mail-{account}"))
+
+
+        @app.subscribe(mails, workers=8)
+        def send(body: str) -> None:
+            send_mail(body)
+        ```
     """
 
     template: str
