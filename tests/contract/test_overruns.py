@@ -14,7 +14,7 @@ import pytest
 from rowlock import App, Context
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.store import failed_attempts
-from rowlock.store.jobs.settle import note_outcome
+from rowlock.store.jobs.settle import note_outcomes
 from rowlock.worker.claim import hung_handlers
 from support.databases import Database
 from support.jobtable import JobTable
@@ -216,7 +216,7 @@ def test_a_rescue_completes_a_noted_timeout_and_takes_the_others_for_crashes(tab
 
     def note(id_: int, token: str, delay_ms: int | None) -> None:
         timeout = Settlement(id_, token, State.PENDING, "timed_out", delay_ms, category=ErrorCategory.TIMED_OUT)
-        table.db.run(note_outcome, timeout, 120_000)
+        table.db.run(note_outcomes, [timeout], 120_000)
 
     note(retried.id, retried.token, 600_000)
     note(last.id, last.token, None)
