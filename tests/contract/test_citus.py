@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, QueueTable, RowLock, Signal
+from rowlock import App, Context, Lifecycle, QueueTable, RowLock, Signal, Ttl
 from rowlock.errors import DatabaseBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
@@ -243,3 +245,20 @@ def test_a_job_commits_with_its_rows_although_a_nodes_answer_is_lost(
             assert sorted(citus.run(url, "SELECT note FROM public.ledger")) == [("charged",), ("ordered",)]
         finally:
             citus.run(url, "DELETE FROM pg_dist_poolinfo", "DROP TABLE public.ledger")
+
+
+# contract: V5
+@CLUSTER
+def test_each_kind_of_time_column_is_swept(app: App, engine: sa.Engine) -> None:
+    metadata = sa.MetaData()
+    for has_zone, is_key in product((False, True), repeat=2):
+        at = sa.Column("at", sa.DateTime(timezone=has_zone), primary_key=is_key)
+        table = sa.Table(f"visit_{len(metadata.tables)}", metadata, sa.Column("id", sa.Integer, primary_key=True), at)
+        table.create(engine)
+        rows = [{"id": minutes, "at": datetime.now(UTC) - timedelta(minutes=minutes)} for minutes in (50, 70)]
+        with engine.begin() as conn:
+            conn.execute(table.insert(), rows)
+        app.lifecycle(table, Lifecycle("transient", ttl=Ttl("at", "1h")))
+    app.run_burst()
+    with engine.connect() as conn:
+        assert [conn.scalars(sa.select(each.c.id)).all() for each in metadata.tables.values()] == [[50]] * 4
