@@ -37,6 +37,11 @@ class History:
         """Return each job as it was last seen, also if it has been deleted since."""
         return {job.id: job for job in self.of(Seen)}
 
+    def calls_of(self, id: int) -> list[Call]:
+        """Return the calls that a job has had. A debounce and `continue_as_new` replace the first."""
+        numbers = {job.call for job in self.of(Seen, id=id) if job.call}
+        return [self.calls[number] for number in sorted(numbers)]
+
     def paused(self) -> set[str]:
         """Return the names of the queues and limits that are paused."""
         return {each.name for each in self.of(Paused) if not self.after(each).of(Resumed, name=each.name)}

@@ -48,6 +48,19 @@ class Call:
             case _:
                 return [self.number]
 
+    def children(self) -> list[Call]:
+        return [call for line in self.script if isinstance(line, Children) for call in line.calls]
+
+    def descendants(self) -> list[Call]:
+        """Return all calls that a parent of this one can have to wait for, besides this one."""
+        direct = self.children()
+        direct += [line.call for line in self.script if isinstance(line, JoinBatch | AddCompensation | ContinueAsNew)]
+        return [each for call in direct for each in (call, *call.descendants())]
+
+    def shares_key_with(self, other: Call) -> bool:
+        is_same_job = self.declaration is other.declaration
+        return is_same_job and "key" in self.options and self.options["key"] == other.options.get("key")
+
 
 class Instruction:
     """A line of a handler."""

@@ -7,6 +7,7 @@ Change a rule only if the docs promise less.
 
 from __future__ import annotations
 
+import itertools
 import traceback
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -339,21 +340,51 @@ def due_job_is_claimed(history: History) -> Cases:
 @rule
 def program_comes_to_rest(history: History) -> Cases:
     for waited in history.of(h.Waited):
-        yield waited.came_to_rest, waited
+        yield waited.came_to_rest or _only_polls_for_keys(history.before(waited)), waited
 
 
 @rule
 def status_reports_a_stall(history: History) -> Cases:
     for found in history.of(h.Inspected, is_repaired=False):
-        if found.unfinished:
+        if found.unfinished and not _is_ordered_deadlock(history, found):
             yield bool(found.problems & STALLS), found
 
 
 @rule
 def repairs_end_every_job(history: History) -> Cases:
     for found in history.of(h.Inspected, is_repaired=True):
-        # Keys can make jobs wait for each other. No replay ends that, but `status` must report it.
-        yield not found.unfinished or "stuck_wait" in found.problems, found
+        if not _is_ordered_deadlock(history, found):
+            # Keys can make jobs wait for each other. No replay ends that, but `status` must report it.
+            yield not found.unfinished or "stuck_wait" in found.problems, found
+
+
+def _only_polls_for_keys(history: History) -> bool:
+    """Return whether the last drain has started only parents whose child's key belongs to a compensating saga.
+
+    Such a parent "waits until the key is free" (workflow-rules.md) by trying again. The saga may wait for a person.
+    """
+    last_drain = history.of(h.Acted, action=p.Drain())[-1]
+    parents = [history.calls[start.call] for start in history.after(last_drain).of(h.Started)]
+    sagas = [job.id for job in history.jobs().values() if job.compensation == "running"]
+    holders = [call for id in sagas for call in history.calls_of(id)]
+    return bool(parents) and all(_has_child_with_key_of(parent, holders) for parent in parents)
+
+
+def _is_ordered_deadlock(history: History, found: h.Inspected) -> bool:
+    """Return whether jobs wait for their turn because a child's key has found a job with ordered descendants.
+
+    lock-rules.md forbids that. `status` reports it as `out_of_turn` only while a worker runs, and the kit has none.
+    """
+    if not any("waits for its turn" in sentence for sentence in found.unfinished.values()):
+        return False
+    calls = [call for id in found.unfinished for call in history.calls_of(id)]
+    holders = [call for call in calls if any("ordered" in each.declaration.options for each in call.descendants())]
+    return any(_has_child_with_key_of(call, holders) for call in calls)
+
+
+def _has_child_with_key_of(parent: p.Call, holders: list[p.Call]) -> bool:
+    pairs = itertools.product(parent.children(), holders)
+    return any(child is not holder and child.shares_key_with(holder) for child, holder in pairs)
 
 
 @rule
