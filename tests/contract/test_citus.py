@@ -247,12 +247,23 @@ def test_a_job_commits_with_its_rows_although_a_nodes_answer_is_lost(
             citus.run(url, "DELETE FROM pg_dist_poolinfo", "DROP TABLE public.ledger")
 
 
+class Shifted(sa.TypeDecorator[datetime]):
+    impl = sa.DateTime(timezone=True)
+    cache_ok = True
+
+    def process_bind_param(self, value: datetime, dialect: object) -> datetime:
+        return value + timedelta(minutes=1)
+
+    def process_result_value(self, value: datetime, dialect: object) -> datetime:
+        return value - timedelta(minutes=1)
+
+
 # contract: V5
 @CLUSTER
 def test_each_kind_of_time_column_is_swept(app: App, engine: sa.Engine) -> None:
     metadata = sa.MetaData()
-    for has_zone, is_key in product((False, True), repeat=2):
-        at = sa.Column("at", sa.DateTime(timezone=has_zone), primary_key=is_key)
+    for kind, is_key in product((sa.DateTime(), sa.DateTime(timezone=True), Shifted()), (False, True)):
+        at = sa.Column("at", kind, primary_key=is_key)
         table = sa.Table(f"visit_{len(metadata.tables)}", metadata, sa.Column("id", sa.Integer, primary_key=True), at)
         table.create(engine)
         rows = [{"id": minutes, "at": datetime.now(UTC) - timedelta(minutes=minutes)} for minutes in (50, 70)]
@@ -261,4 +272,4 @@ def test_each_kind_of_time_column_is_swept(app: App, engine: sa.Engine) -> None:
         app.lifecycle(table, Lifecycle("transient", ttl=Ttl("at", "1h")))
     app.run_burst()
     with engine.connect() as conn:
-        assert [conn.scalars(sa.select(each.c.id)).all() for each in metadata.tables.values()] == [[50]] * 4
+        assert [conn.scalars(sa.select(each.c.id)).all() for each in metadata.tables.values()] == [[50]] * 6

@@ -252,6 +252,8 @@ class Inspected:
     """The sentences of `explain`, by id."""
     problems: set[str]
     """The kinds of problems in `status`."""
+    has_cycle: bool
+    """Whether `status` says that jobs wait for each other."""
 
 
 @event

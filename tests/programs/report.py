@@ -14,7 +14,11 @@ class Report:
 
     def judge(self, seed: int, history: History) -> None:
         for rule in RULES:
-            cases = list(rule(history))
+            try:
+                cases = list(rule(history))
+            except Exception as error:
+                error.add_note(f"The program has the seed {seed}.")
+                raise
             self.cases[rule.__name__] += len(cases)
             if violations := [evidence for has_held, evidence in cases if not has_held]:
                 self.failures.append(

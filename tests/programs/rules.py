@@ -355,7 +355,7 @@ def repairs_end_every_job(history: History) -> Cases:
     for found in history.of(h.Inspected, is_repaired=True):
         if not _is_ordered_deadlock(history, found):
             # Keys can make jobs wait for each other. No replay ends that, but `status` must report it.
-            yield not found.unfinished or "stuck_wait" in found.problems, found
+            yield not found.unfinished or found.has_cycle, found
 
 
 def _only_polls_for_keys(history: History) -> bool:

@@ -69,15 +69,15 @@ def _wait(operator: Operator) -> None:
 def _inspect(operator: Operator, *, is_repaired: bool) -> None:
     app = operator.app
     unfinished = {job.id: app.jobs.explain(job.id).sentence for job in _unfinished(operator)}
-    problems = set()
-    if unfinished or _stopped(operator):
-        problems = {str(problem.kind) for problem in app.status().problems}
+    problems = app.status().problems if unfinished or _stopped(operator) else ()
+    kinds = {str(problem.kind) for problem in problems}
+    has_cycle = any("in a cycle" in problem.summary for problem in problems)  # a lost wake-up has the same kind
     if not is_repaired:
         # `explain` must not raise for any job. It is slow, so one job stands for all that have ended alike.
         samples = {(job.state, job.compensation, job.error_category): job.id for job in operator.tables.observe()}
         for id in set(samples.values()) - unfinished.keys():
             app.jobs.explain(id)
-    operator.history.add(h.Inspected(is_repaired, unfinished, problems))
+    operator.history.add(h.Inspected(is_repaired, unfinished, kinds, has_cycle))
 
 
 def _repair(operator: Operator) -> None:
