@@ -443,6 +443,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "shutdowns: no time to finish": lambda e: e.event("sigterm", None).update(at=101.9),
     "shutdowns: a second start": lambda e: e.rows["handed back"].update(job="never_twice"),
     "leases: too long": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 15]]),
+    "leases: a long last one": lambda e: e.log("renewals", 103, leases=[[e.rows["handed back"]["id"], 101, 133]]),
     "leases: shortened by a renewal": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 11.5]]),
     "rescues: 20 s late": lambda e: e.rescue(20),
     "rescues: 6 s late": lambda e: e.rescue(6),
@@ -652,6 +653,12 @@ def test_only_a_stall_of_two_seconds_explains_a_lost_lease(
     evidence.lose_new(start)
     stall(evidence, start - 1, start - 1 + seconds)
     assert any(each.violations for each in checker.check(evidence.history())) != is_excused
+
+
+def test_a_job_that_is_handed_back_gets_a_last_lease() -> None:
+    evidence = Evidence()
+    evidence.log("renewals", 103, leases=[[evidence.rows["handed back"]["id"], 101, 132]])
+    assert not [each for each in checker.check(evidence.history()) if each.violations]
 
 
 def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:

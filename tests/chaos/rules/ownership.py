@@ -18,6 +18,8 @@ RESCUED_WITHIN = 4
 """The limit for the median delay of a rescue, in seconds. Each worker looks for expired leases every 0.75 s."""
 MIN_RESCUES = 5
 """With fewer rescues, one or two locked rows could decide the median."""
+LAST_LEASE = 30
+"""The lease of a job whose handler has outlasted a shutdown (M6)."""
 
 
 @rule("jobs and rows that went on after a lost lease", minimum=3)
@@ -75,7 +77,8 @@ def leases(h: History) -> Cases:
     for seen in h.events["renewals"]:
         for job, claimed, until in ((h.jobs[id], *times) for id, *times in seen.leases if id in h.jobs):
             left, lease = h.local(until) - seen.at, h.declared(job.job)["lease"]
-            yield case(left <= lease + h.clock_error, f"{label(job)} had a lease of {left:.3f} s instead of {lease}")
+            is_allowed = left <= lease + h.clock_error or _is_last_lease(h, job, claimed, until)
+            yield case(is_allowed, f"{label(job)} had a lease of {left:.3f} s instead of {lease}")
             if left > h.clock_error:  # a dead worker's lease may be ended early
                 message = f"{label(job)} had a lease until {until - claimed:.3f} s after its claim, instead of {lease}"
                 yield case(until - claimed > lease - 0.1, message)
@@ -90,6 +93,15 @@ def leases(h: History) -> Cases:
                 yield case(
                     left < 0.1, f"{label(job)} was taken from {lost.worker} with {left:.3f} s of its lease left", span
                 )
+
+
+def _is_last_lease(h: History, job: Row, claimed: float, until: float) -> bool:
+    """Return whether a worker wrote this lease together with the attempt's outcome, at the end of its shutdown."""
+    for row in h.failed_attempts[job.id]:
+        if row.started_at == claimed and row.outcome != "lost":
+            was_shut_down = h.causes.was_shut_down(pid_of(row.worker), h.local(row.ended_at))
+            return was_shut_down and until <= row.ended_at + LAST_LEASE + h.clock_error
+    return False
 
 
 @rule("rescues that took a worker's expired leases", minimum=MIN_RESCUES)
