@@ -14,7 +14,8 @@ SERVERS = pytest.mark.databases(
 
 
 # contract: L4, L7, K3
-@mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"), alone=True)  # L5: SQLite's lease covers the timeout
+@pytest.mark.alone
+@mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"))  # L5: SQLite's lease covers the timeout
 def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """

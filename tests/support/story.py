@@ -21,12 +21,11 @@ _EXPECTED = re.compile(r"ready: |rowlock: |[-0-9]+T[:.0-9]+Z (INFO|WARNING) rowl
 
 
 def mostly_slow(
-    brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql"), *, alone: bool = False
+    brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql")
 ) -> pytest.MarkDecorator:
-    """Parametrize over all databases, marking all but one as `slow`. With `alone`, that one has no neighbours."""
-    marks = [pytest.mark.alone] if alone else []
+    """Parametrize over all databases, marking all but one as `slow`."""
     return pytest.mark.parametrize(
-        "dialect", [pytest.param(name, marks=marks if name == brief else pytest.mark.slow) for name in names]
+        "dialect", [pytest.param(name, marks=() if name == brief else pytest.mark.slow) for name in names]
     )
 
 
