@@ -48,10 +48,21 @@ def signal_codec(signal: Signal[Any]) -> WireType[Any]:
     return json_codec() if value_type is type(None) else _codec(value_type, f"signal {signal.name!r}")
 
 
+def json_signal_codec(signal: Signal[Any]) -> WireType[Any]:
+    """Return the codec for a signal's value that a person or another program sends as JSON.
+
+    Raises `DeclarationError`.
+    """
+    value_type = _value_type(signal)
+    if value_type is type(None):
+        value_type = Any  # `encode_signal` refuses a value
+    return wire_type(value_type, where=f"signal {signal.name!r}", open_models=True, from_outside=True)
+
+
 def signal_type(signal: Signal[Any]) -> str:
     """Return the type of a signal's values with its fields, or why it has none, for a person who writes JSON."""
     try:
-        schema = json.loads(signal_codec(signal).schema)
+        schema = json.loads(json_signal_codec(signal).schema)
     except DeclarationError as error:
         return str(error)
     return "null" if _value_type(signal) is type(None) else with_fields(schema)
