@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 import sentry_sdk
+from opentelemetry import context, propagate
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from rowlock import App, Dead, Retry, current_context
+from rowlock import App, Dead, Retry, current_context, otel
 from rowlock.sentry import instrument
 from rowlock.testing import TestApp
 
@@ -91,3 +92,29 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
     sentry_sdk.flush()
     traces = [trace for name, trace in sent.spans if name == "shop.act"]
     assert traces == [request.trace_id] * 9
+
+
+@pytest.mark.usefixtures("sent")
+@pytest.mark.parametrize("library", ["sentry", "otel"])
+def test_a_visitors_baggage_cant_displace_the_tenant(library: str) -> None:  # contract: Z4
+    app = App("sqlite://", max_attempts=1, timeout=30)
+    (instrument if library == "sentry" else otel.instrument)(app)
+    app.before_enqueue(lambda _job, headers: headers.update(tenant="acme"))
+    seen: list[dict[str, str]] = []
+
+    @app.job
+    def report() -> None:
+        seen.append(dict(current_context().headers))
+
+    with TestApp(app) as t:
+        for length in (200, *range(8_000, 8_190, 5)):
+            baggage = f"sentry-a={'x' * (length // 3)},sentry-b={'x' * (length // 3)},sentry-c=".ljust(length, "x")
+            incoming = {"sentry-trace": f"{'1' * 32}-{'2' * 16}-1", "baggage": baggage}
+            outer = context.attach(propagate.extract(incoming))
+            with sentry_sdk.isolation_scope():
+                sentry_sdk.continue_trace(incoming)
+                report.enqueue()
+            context.detach(outer)
+        t.drain()
+    assert {headers.get("tenant") for headers in seen} == {"acme"}
+    assert any("baggage" in name for name in seen[0]), "a trace that fits is kept"
