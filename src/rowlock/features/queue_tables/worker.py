@@ -69,6 +69,7 @@ class SubscriptionWorker:
         name = rows.subscription.name
         self._claiming = health(f"claim:{name}")
         self._queue = queue = TableQueue(db, subscription, rows.timing)
+        queue.delays.is_burst = lambda: resources.is_burst
         claim = subscription.table.claim
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
