@@ -43,3 +43,11 @@ async def test_a_busy_lifespan_does_not_count_as_a_request(monkeypatch: pytest.M
     await server.listen()
     assert await server.stop(BOUND)
     assert not await server.end()
+
+
+async def test_requests_are_parsed_by_httptools() -> None:
+    async def app(scope: Any, receive: Any, send: Any) -> None: ...
+
+    config = server_of(app)._server.config
+    config.load()
+    assert config.http_protocol_class.__name__ == "HttpToolsProtocol"
