@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
 from pathlib import PurePath
 from typing import Any
@@ -15,7 +16,7 @@ from pydantic import BaseModel, Field, field_validator
 from sqlalchemy.dialects.postgresql import JSONB
 
 from rowlock import Access, App, Backoff, Context, Retry, Signal
-from rowlock.errors import StartRefused
+from rowlock.errors import ArgumentError, StartRefused
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Queue, skip_missing
@@ -97,6 +98,16 @@ def test_a_job_gets_what_its_class_makes_of_a_signal_in_json(shop: Shop, body: A
     assert (shop.run(id), shop.calls) == ("succeeded", [expected])
 
 
+@only_logic
+def test_a_signal_in_json_is_refused_if_its_value_cant_be_stored(shop: Shop) -> None:  # contract: Q4
+    class Visit(BaseModel):
+        at: datetime
+
+    visited = Signal[Visit]("visited")
+    with pytest.raises(ArgumentError, match=r"Visit\.at"):
+        shop.t.app.steps.signal(shop.day.enqueue(1).id, visited.name, '{"at": "2030-01-01T00:00:00"}')
+
+
 async def test_a_dead_row_of_a_fifo_moves_to_the_named_table_with_its_group(live: Live, form: str) -> None:
     # contract: Q6
     outbox = Queue(live, form, "group", "attempt")
@@ -164,10 +175,12 @@ def test_a_burst_ends_although_a_row_keeps_failing(live: Live, form: str, option
     assert "bad" in mail.bodies()
 
 
-@pytest.mark.parametrize("outcome", [OSError(), Retry(delay=60)], ids=["fails", "asks for a delay"])
-def test_rows_with_unlimited_attempts_dont_take_turns_in_a_burst(live: Live, outcome: Exception) -> None:
+@pytest.mark.parametrize(
+    ("role", "outcome"), [("run_at", OSError()), ("group", OSError()), ("attempt", Retry(delay=60))]
+)
+def test_rows_with_unlimited_attempts_dont_take_turns_in_a_burst(live: Live, role: str, outcome: Exception) -> None:
     # contract: K1, Q5
-    mail = Queue(live, "lease")
+    mail = Queue(live, "lease", role)
     starts: list[str] = []
 
     @mail.subscribe(workers=1)
