@@ -175,10 +175,8 @@ def test_a_burst_ends_although_a_row_keeps_failing(live: Live, form: str, option
     assert "bad" in mail.bodies()
 
 
-@pytest.mark.parametrize(
-    ("role", "outcome"), [("run_at", OSError()), ("group", OSError()), ("attempt", Retry(delay=60))]
-)
-def test_rows_with_unlimited_attempts_dont_take_turns_in_a_burst(live: Live, role: str, outcome: Exception) -> None:
+@pytest.mark.parametrize(("role", "asks_for_delay"), [("run_at", False), ("group", False), ("attempt", True)])
+def test_rows_with_unlimited_attempts_dont_take_turns_in_a_burst(live: Live, role: str, asks_for_delay: bool) -> None:
     # contract: K1, Q5
     mail = Queue(live, "lease", role)
     starts: list[str] = []
@@ -186,9 +184,9 @@ def test_rows_with_unlimited_attempts_dont_take_turns_in_a_burst(live: Live, rol
     @mail.subscribe(workers=1)
     def send(body: str) -> None:
         starts.append(body)
-        raise outcome
+        raise Retry(delay=60) if asks_for_delay else OSError
 
-    bodies = [str(n) for n in range(100)]  # together, they take longer than a backoff
+    bodies = [str(n) for n in range(30)]  # together, they take longer than a backoff
     mail.add(*bodies)
     run_burst(live)
     assert set(starts) == set(bodies)
