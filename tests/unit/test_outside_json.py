@@ -10,6 +10,7 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -163,7 +164,12 @@ class Speed(enum.Enum):
     SLOW = "slow"
 
 
+class Fish(BaseModel):
+    kind: Literal["fish"] = "fish"
+
+
 class Defaults(BaseModel, use_enum_values=True):
+    pet: Fish | Dog = Field(default_factory=Fish, discriminator="kind")
     speed: Speed = Speed.SLOW
     name: str = Field("", min_length=1)
     id: UUID = Field(default_factory=uuid4)
@@ -174,6 +180,11 @@ class Defaults(BaseModel, use_enum_values=True):
 def test_an_inserted_model_comes_back_with_its_unset_fields(value: BaseModel) -> None:
     stored = codec(type(value)).decode(encode(value))
     assert (stored, stored.model_fields_set) == (value, value.model_fields_set)
+
+
+def test_insert_takes_a_time_in_the_repeated_hour() -> None:
+    value = model_with(datetime)(a=datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert codec(type(value)).decode(encode(value)).a.timestamp() == value.a.timestamp()
 
 
 def test_insert_writes_aliases_and_defaults_for_other_programs() -> None:
