@@ -119,7 +119,7 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     hidden = {"payload", "token", "handed_back", "wait_key", "ordered", "hold", "suspicion", "checkpoint_at", "nonce"}
     renamed = {"claimed_by": "worker", "error_category": "category"}
     columns = {renamed.get(name, name): value for name, value in row._asdict().items()}
-    assert names == columns.keys() - hidden - {"timeout_ms"} | more
+    assert names == columns.keys() - hidden - {"timeout_ms", "in_shutdown"} | more
     assert record.timeout.total_seconds() * 1000 == row.timeout_ms
     stored = {name: columns[name] for name in names - more} | {"run_number": 1}
     assert {name: getattr(record, name) for name in names - more} == stored
