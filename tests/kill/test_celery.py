@@ -203,7 +203,7 @@ def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
 @pytest.mark.parametrize(
     ("dialect", "how"),
     [
-        *(("sqlite", how) for how in ("cold shutdown", "kill the sidecar", "kill threads")),
+        *(("sqlite", how) for how in ("cold shutdown", "kill the sidecar", "kill threads", "kill the drain")),
         *((each, "kill") for each in ("sqlite", "postgresql", "mariadb", "mysql")),
     ],
 )
@@ -215,6 +215,10 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
     worker = start(kit)
     kit.wait_for("early", timeout=60), kit.wait_for("late", timeout=60)
     sidecar = sidecar_pid(kit)
+    if how == "kill the drain":
+        worker.term()
+        wait_until(lambda: "Warm shutdown" in worker.stderr)
+        time.sleep(1.5)  # a round of renewals
     if how == "kill the sidecar":
         os.kill(sidecar, 9)
     else:
@@ -230,6 +234,8 @@ def test_only_a_task_with_acks_late_starts_again(shop, how):
         get(early, 60)
     assert "because it doesn't have acks_late" in dead(kit)["early"]
     assert (len(kit.effects("early")), len(kit.effects("late"))) == (1, 2)
+    [job] = kit.module.app.jobs.list(job="late").items
+    assert job.attempt == 2  # so the task sees `redelivered`
 
 
 @pytest.mark.rest

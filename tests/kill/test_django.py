@@ -11,6 +11,7 @@ import sqlalchemy as sa
 
 from support.databases import Database
 from support.django_site import DRIVERS, Site, all_drivers
+from support.kill import Worker
 from support.own import OwnServer
 from support.waiting import wait_until
 
@@ -98,6 +99,68 @@ def test_a_restart_during_a_transaction_step_spends_no_attempt(
         (site.folder / "restarted").touch()
         wait_until(lambda: column(own_database, "SELECT state FROM rowlock_job")[0] in {"succeeded", "dead"}, 60)
         assert column(own_database, "SELECT text FROM shop_note") == ["booked"]
+
+
+DRAINING = """
+import time
+
+def wait(name):
+    Path(name).touch()
+    while not Path("over").exists():
+        time.sleep(0.05)
+
+@task(max_attempts=1, timeout=60, lease=600)
+def export():
+    wait("exporting")
+
+@task(max_attempts=1, timeout=60, lease=600, transactional=True)
+def close_books():
+    Note.objects.create(text="closed")
+    wait("closing")
+"""
+MARKED = "SELECT job FROM rowlock_job WHERE in_shutdown = 1"
+
+
+def begin_drain(site: Site) -> Worker:
+    with (site.folder / "shop/tasks.py").open("a", encoding="utf-8") as file:
+        file.write(DRAINING)
+    site.run("tasks.export.enqueue(); tasks.close_books.enqueue()", migrate=True)
+    worker = site.worker()
+    wait_until(lambda: (site.folder / "exporting").exists() and (site.folder / "closing").exists(), 60)
+    worker.term()
+    return worker
+
+
+@pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
+def test_a_kill_during_the_drain_uses_no_attempt(database: Database, driver: str, tmp_path: Path) -> None:
+    # contract: M6, G2
+    with Site(tmp_path, database.url, driver) as site:
+        worker = begin_drain(site)
+        wait_until(lambda: len(column(database, MARKED)) == 2)
+        worker.kill()
+        (site.folder / "over").touch()
+        site.manage("rowlock", "run", "--burst")
+        assert column(database, "SELECT state FROM rowlock_job") == ["succeeded"] * 2
+        assert column(database, "SELECT text FROM shop_note") == ["closed"]
+
+
+@pytest.mark.databases("postgresql", reason="G2: the other databases update a row that is newer than the snapshot")
+@pytest.mark.parametrize(
+    "option",
+    [
+        '"isolation_level": psycopg.IsolationLevel.REPEATABLE_READ',
+        '"options": "-c default_transaction_isolation=serializable"',
+    ],
+    ids=["Django's option", "the session's default"],
+)
+def test_a_shutdown_lets_a_task_with_a_snapshot_commit(database: Database, option: str, tmp_path: Path) -> None:
+    # contract: M6, G2
+    with Site(tmp_path, database.url, "psycopg", f"import psycopg; DB['OPTIONS'] = {{{option}}}") as site:
+        worker = begin_drain(site)
+        assert wait_until(lambda: column(database, MARKED)) == ["shop.tasks.export"]
+        (site.folder / "over").touch()
+        assert worker.wait() == 0
+        assert column(database, "SELECT state FROM rowlock_job") == ["succeeded"] * 2
 
 
 HANGING = """

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
+import sqlalchemy as sa
 
 from support.kill import KillKit
+from support.waiting import wait_until
 
 SOURCE = """
 @jobs.job(name="then", max_attempts=3, timeout=30)
@@ -41,6 +43,26 @@ def test_a_killed_job_runs_again_in_its_schema(kill_kit: Callable[..., KillKit])
     for schema in "ab":
         kit.wait_for(f"then in {schema}")
     assert kit.module.app.jobs.get(1, database="b").attempt == 2
+
+
+# contract: M6, V4
+@pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+def test_a_kill_during_the_drain_uses_no_attempt_in_any_schema(
+    kill_kit: Callable[..., KillKit], engine: sa.Engine
+) -> None:
+    kit = kill_kit(SOURCE, after=LIST_SCHEMAS, beside=True, job={"lease_ms": 600_000})
+    first = kit.start().ready()
+    for schema in "ab":
+        kit.module.work.using(schema=schema).enqueue()
+    kit.wait_for("middle", 2)
+    first.term()
+    marks = sa.text("SELECT a.in_shutdown + b.in_shutdown FROM a.rowlock_job a, b.rowlock_job b")
+    with engine.connect() as conn:
+        wait_until(lambda: conn.scalar(marks))
+    first.reap()
+    kit.release("middle")
+    kit.start()
+    assert [each.attempt for each in kit.wait_for("middle", 4)] == [1, 1, 1, 1]
 
 
 # contract: R3, V4
