@@ -116,6 +116,22 @@ async def test_a_stop_counts_as_an_interruption(live: Live, habit: Habit) -> Non
     assert (live.row(job).state, live.row(job).error_class) == ("dead", "rowlock.errors.HandlerKilled")
 
 
+async def test_a_stopped_job_keeps_its_place_at_any_number_of_deploys(live: Live) -> None:
+    # contract: R7
+    @live.jobs.job(max_attempts=1, timeout=60)
+    def export(ctx: Context) -> None:
+        meet_a_deploy(live, ctx)
+        ctx.raise_if_stopping()
+
+    job = export.enqueue()
+    live.change(job, handed_back=9)
+    run_at = live.row(job).run_at
+    await run_one_attempt(live)
+    row = live.row(job)
+    assert (row.state, row.attempt, row.run_at, row.in_shutdown) == ("pending", 0, run_at, None)
+    assert [event.outcome for event in live.told("settled")] == ["interrupted"]
+
+
 async def test_a_transaction_is_rolled_back_although_its_handler_returns(live: Live) -> None:
     # contract: R7, L8
     @live.jobs.job(max_attempts=1, timeout=60)
@@ -225,4 +241,21 @@ async def test_a_half_done_row_stays_with_its_attempt(live: Live, form: str, dia
     mail.subscribe(**options, **({"batch_size": 3} if batch else {}))(many if batch else one)
     mail.add("a", "b", attempt=1)
     await run_one_attempt(live)
+    assert [row.attempt for row in mail.rows()] == [1, 1]
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_only_an_explicit_outcome_finishes_a_row_of_a_stopped_batch(live: Live, form: str, dialect: str) -> None:
+    # contract: R7, Q4
+    mail = Queue(live, skip_missing(form, dialect), "attempt")
+
+    @mail.subscribe(batch_size=3, timeout=60)
+    def send(bodies: list[str], ctx: Context) -> list[Ack | None]:
+        meet_a_deploy(live, ctx)
+        catches_stop(ctx)
+        return [Ack() if body == "sent" else None for body in bodies]
+
+    mail.add("a", "sent", "b", attempt=1)
+    await run_one_attempt(live)
+    assert mail.bodies() == ["a", "b"]
     assert [row.attempt for row in mail.rows()] == [1, 1]
