@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import struct
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -49,6 +51,30 @@ def test_a_server_that_is_not_there_is_an_outage(app_factory: Callable[..., App]
     app = app_factory(migrate=False, url=plain(url))
     with pytest.raises(DatabaseUnavailable):
         app.migrate()
+
+
+@pytest.mark.databases("postgresql", reason="C8: the pooler speaks its protocol")
+@pytest.mark.parametrize(
+    ("words", "expected"), [("max clients reached", DatabaseUnavailable), ("Tenant or user not found", LoginRefused)]
+)
+async def test_a_full_pooler_is_an_outage_although_a_wrong_user_gets_the_same_code(
+    app_factory: Callable[..., App], database: Database, words: str, expected: type[Exception]
+) -> None:  # contract: C8
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        while len(await reader.read(9999)) == 8:  # a request for encryption
+            writer.write(b"N")
+        body = f"SFATAL\0VFATAL\0CXX000\0M{words}\0\0".encode()
+        writer.write(b"E" + struct.pack("!I", len(body) + 4) + body)
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.1") as pooler:
+        url = database.parsed.set(host="127.0.0.1", port=pooler.sockets[0].getsockname()[1], query={})
+        app = app_factory(migrate=False, url=plain(url))
+        with pytest.raises(expected):
+            await asyncio.to_thread(app.migrate)
+        with pytest.raises(expected):
+            await app.amigrate()
+        await app.aclose()
 
 
 UNREADABLE = """

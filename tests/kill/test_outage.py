@@ -266,6 +266,29 @@ def test_a_database_that_is_read_only_for_a_while(
     assert not complaints([worker])
 
 
+# contract: K2
+@pytest.mark.databases("mysql", reason="K2: only MySQL has read-only schemas")
+def test_a_read_only_schema_spends_no_attempt(kill_kit, database: Database, engine: sa.Engine) -> None:
+    source = """
+    @jobs.job(name="write", max_attempts=1, timeout=60, transactional=True)
+    def write(ctx: Context) -> None:
+        hold("begun", ctx)
+        ctx.connection.exec_driver_sql("DELETE FROM rowlock_result")
+    """
+    kit, table = kill_kit(source), Table(engine)
+    kit.module.write.enqueue()
+    worker = kit.start()
+    kit.wait_for("begun")
+    table.write(f"ALTER DATABASE {database.parsed.database} READ ONLY = 1")
+    try:
+        kit.release("begun")
+        wait_logged(worker, "WARNING", "'default' is failing")
+    finally:
+        table.write(f"ALTER DATABASE {database.parsed.database} READ ONLY = 0")
+    table.wait(lambda rows: rows[0].finished_at, story=kit.story)
+    assert table.ends() == {"write": ("succeeded", 1, None)}
+
+
 def _read_only(database: Database, table: Table, dialect: str, on: bool) -> None:
     """PostgreSQL: sessions that are opened meanwhile stay read-only for ever, as on a server that was demoted."""
     if dialect in {"mariadb", "mysql"}:
