@@ -8,6 +8,8 @@ A case is DATABASE:HANDLERS:CALL_SECONDS, and then any of these words, as in `po
 - `psycopg`: don't use asyncpg
 - `lease=SECONDS`: use another lease than the default
 
+`postgresql:4:0.5:progress` is the limit that the guide names. It usually holds, so repeat it, and count.
+
 The calls sleep without releasing the GIL. They need no CPU, so all cases run at once, each in a process of its own.
 """
 

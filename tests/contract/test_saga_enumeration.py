@@ -399,10 +399,11 @@ class World:
             for order in stopped:
                 for id in dead & {order.ids[-1], *order.children}:
                     later = self.jobs.explain(id).facts.get("later_steps")
-                    assert later is None or {"alert", "close"} & {*later}, order
-                    self.forced += bool(later)
+                    assert not later or {"alert", "close"} & {*later}, order
+                    needs_force = later is not None  # `explain` can't always name a later step
+                    self.forced += needs_force
                     with suppress(InvalidState):
-                        self.jobs.replay(id, force=bool(later))
+                        self.jobs.replay(id, force=needs_force)
             self.settle(has_events=False)
         for order in self.orders.values():
             assert order.reserved <= order.shipped == order.paid, order
