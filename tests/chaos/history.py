@@ -126,6 +126,8 @@ class History:
         self.effects_by_item = group(self.tables["chaos_effect"], lambda row: row.item)
         self.failed_attempts = group(self.tables["rowlock_attempt"], lambda row: row.job_id)
         renewals = sorted(tuple(lease) for each in self.events["renewals"] for lease in each.leases)
+        self.exits = {each.worker: each.at for each in self.events["exit"]}
+        """When each worker that got SIGTERM had ended."""
         self._renewed_until = {(id, claimed_at): until for id, claimed_at, until in renewals}
 
         self.executions = {each.id: each for each in self._executions()}
@@ -201,6 +203,12 @@ class History:
         """Return a time of the database until which an attempt certainly had a lease, unless its worker died."""
         first = attempt.started_at + self.declared(job.job)["lease"]
         return self._renewed_until.get((job.id, attempt.started_at), first)
+
+    def was_rescued(self, attempt: Row) -> bool:
+        """Return whether another worker stored this attempt, after its lease had ended."""
+        if attempt.outcome == "interrupted":
+            return self.local(attempt.ended_at) > self.exits.get(pid_of(attempt.worker), math.inf)
+        return attempt.outcome == "lost"
 
     def was_interrupted(self, job: Row) -> bool:
         """Return whether an attempt of the job lost its lease, or was handed back."""

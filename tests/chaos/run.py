@@ -449,7 +449,7 @@ class Run:
                     connection.exec_driver_sql("SELECT 1")
 
     def _record_renewals(self) -> None:
-        """Log the leases as the database has them, and how its clock relates to ours."""
+        """Log the leases and their marks as the database has them, and how its clock relates to ours."""
         known: set[tuple[int, float, float]] = set()
         while not self._finished.wait(0.4):
             with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
@@ -457,6 +457,7 @@ class Run:
                 self._log.write("clock", database_time=snapshot.database_time(connection), sent=sent)
                 self._log.write("renewals", leases=list(leases - known))
                 known = leases
+                self._log.write("marks", jobs=snapshot.marked_jobs(connection))
 
     def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
         def run() -> None:

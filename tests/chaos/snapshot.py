@@ -15,7 +15,7 @@ from chaos.tables import ROW_TABLES
 
 COLUMNS = {
     "rowlock_job": "id job payload key queue priority state attempt max_attempts claimed_by "
-    "run_at expires_at created_at claimed_at finished_at error_category",
+    "run_at expires_at created_at claimed_at finished_at error_category in_shutdown",
     "rowlock_attempt": "job_id attempt token worker outcome error_class started_at ended_at",
     "rowlock_result": "job_id value expires_at",
     "rowlock_step": "job_id name until saved_at",
@@ -67,6 +67,12 @@ def renewed_leases(connection: sa.Connection) -> set[tuple[int, float, float]]:
     )
     leases = ((id, seconds(claimed), seconds(expires)) for id, claimed, expires in rows)
     return {(id, claimed, expires) for id, claimed, expires in leases if expires > claimed + LEASE + 0.1}
+
+
+def marked_jobs(connection: sa.Connection) -> list[tuple[int, str, str, str]]:
+    """Return the id, the state, the token and the worker of each job that has the mark of a shutdown."""
+    query = "SELECT id, state, token, claimed_by FROM rowlock_job WHERE in_shutdown IS NOT NULL"
+    return [(id, *(_plain("", each) for each in rest)) for id, *rest in connection.execute(sa.text(query))]
 
 
 def missing_schedules(connection: sa.Connection) -> int:

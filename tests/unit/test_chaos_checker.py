@@ -117,6 +117,7 @@ class Evidence:
         claim = {"job_id": self.rows["handed back"]["id"], "attempt": 1, "worker": "host:8-abc"}
         self.insert("rowlock_attempt", **claim, outcome="interrupted", started_at=101, ended_at=102)
         self.log("sigterm", 101.5, worker=8)
+        self.log("marks", 101.7, jobs=[[claim["job_id"], "running", "marked", claim["worker"]]])
         self.add("cut off", "plain.1", 154, 155, attempt=2)
         self.lose("cut off", 150, 153)
         self.log("renewals", 151.5, leases=[[self.rows["cut off"]["id"], 150, 153]])
@@ -386,8 +387,13 @@ class Evidence:
     def duplicate(self, item: str) -> None:
         self.insert("rowlock_job", **self.rows[item] | {"id": 999})
 
+    def snapshot(self) -> dict[str, list[dict]]:
+        """Return the tables, with the columns that most rows here leave out."""
+        omitted = {"rowlock_job": {"in_shutdown": None}, "rowlock_attempt": {"token": None}}
+        return {name: [omitted.get(name, {}) | row for row in rows] for name, rows in self.tables.items()}
+
     def history(self) -> History:
-        return History(self.events, self.tables)
+        return History(self.events, self.snapshot())
 
 
 PLANTED: dict[str, Callable[[Evidence], object]] = {
@@ -442,6 +448,14 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     ),
     "shutdowns: no time to finish": lambda e: e.event("sigterm", None).update(at=101.9),
     "shutdowns: a second start": lambda e: e.rows["handed back"].update(job="never_twice"),
+    "marks: on a finished job": lambda e: e.rows["plain"].update(in_shutdown=1),
+    "marks: on a pending job": lambda e: e.log("marks", 102.5, jobs=[[1, "pending", None, "host:8-abc"]]),
+    "marks: without a shutdown": lambda e: e.log("marks", 102.5, jobs=[[1, "running", "next", WORKER]]),
+    "marks: counted as a crash": lambda e: e.attempt_of("handed back").update(outcome="lost", token="marked"),
+    "leases: a last one that outlasts the exit": lambda e: (
+        e.log("exit", 101.6, worker=8),
+        e.log("renewals", 103, leases=[[e.rows["handed back"]["id"], 101, 132]]),
+    ),
     "leases: too long": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 15]]),
     "leases: a long last one": lambda e: e.log("renewals", 103, leases=[[e.rows["handed back"]["id"], 101, 133]]),
     "leases: shortened by a renewal": lambda e: e.log("renewals", 11, leases=[[e.rows["plain"]["id"], 10, 11.5]]),
@@ -784,7 +798,7 @@ def test_the_checker_needs_only_the_standard_library(tmp_path: Path) -> None:
     evidence.delete("plain")
     (tmp_path / "effects").mkdir()
     (tmp_path / "effects/1.jsonl").write_text("".join(json.dumps(each) + "\n" for each in evidence.events) + '{"cut')
-    (tmp_path / "tables.json").write_text(json.dumps(evidence.tables))
+    (tmp_path / "tables.json").write_text(json.dumps(evidence.snapshot()))
     command = [sys.executable, "-E", "-S", "-m", "chaos.checker", tmp_path]  # without site-packages
     done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (1, "")

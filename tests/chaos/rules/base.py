@@ -72,11 +72,11 @@ def at_most(allowed: int, held: Iterable[Interval], what: str, waiting: Sequence
 
 
 def claims(h: History, jobs: Iterable[Row]) -> Iterator[Interval]:
-    """Yield when each attempt held its job, by the tables. A lost attempt counts until its last known lease ends."""
+    """Yield when each attempt held its job, by the tables. A rescued one counts until its last known lease ends."""
     for job in jobs:
         for each in h.failed_attempts[job.id]:
             if each.started_at is not None:
-                end = min(each.ended_at, h.lease_end(job, each)) if each.outcome == "lost" else each.ended_at
+                end = min(each.ended_at, h.lease_end(job, each)) if h.was_rescued(each) else each.ended_at
                 yield h.local(each.started_at), h.local(end), f"job {job.id} attempt {each.attempt}"
         if job.state == "succeeded":
             yield h.local(job.claimed_at), h.local(job.finished_at), f"job {job.id} attempt {job.attempt}"

@@ -96,11 +96,12 @@ def leases(h: History) -> Cases:
 
 
 def _is_last_lease(h: History, job: Row, claimed: float, until: float) -> bool:
-    """Return whether a worker wrote this lease together with the attempt's outcome, at the end of its shutdown."""
+    """Return whether a worker wrote this lease at the end of its shutdown, when it handed the attempt back."""
     for row in h.failed_attempts[job.id]:
         if row.started_at == claimed and row.outcome != "lost":
             was_shut_down = h.causes.was_shut_down(pid_of(row.worker), h.local(row.ended_at))
-            return was_shut_down and until <= row.ended_at + LAST_LEASE + h.clock_error
+            written_by = min(h.local(row.ended_at), h.exits.get(pid_of(row.worker), math.inf))
+            return was_shut_down and h.local(until) <= written_by + LAST_LEASE + h.clock_error
     return False
 
 
@@ -261,4 +262,19 @@ def shutdowns(h: History) -> Cases:
                     yield case(given > h.setup.shutdown - 0.02, message, (run.start, run.end))
 
 
-RULES = (fencing, leases, rescues, settlements, causes, quiet, lost_claims, shutdowns)
+@rule("attempts that a shutdown marked", minimum=1, under_fault=0)
+def marks(h: History) -> Cases:
+    """Only running jobs had the mark of a shutdown, and none of them counted as crashed"""
+    for job in (each for each in h.tables["rowlock_job"] if each.in_shutdown is not None):
+        yield case(job.state == "running", f"{label(job)} is {job.state}, but marked")
+    attempts = (*h.tables["rowlock_attempt"], *(each for rows in h.step_attempts.values() for each in rows))
+    lost = {each.token: h.local(each.ended_at) for each in attempts if each.outcome == "lost"}
+    first_seen = {tuple(job): seen.at for seen in reversed(h.events["marks"]) for job in seen.jobs}
+    for (id, state, token, worker), at in first_seen.items():
+        yield case(state == "running", f"job {id} was {state}, but marked", (at, at))
+        yield case(h.causes.was_shut_down(pid_of(worker), at), f"job {id} was marked, but {worker} got no SIGTERM")
+        if token in lost:  # a fail-over can undo a mark that we have seen
+            yield case(h.causes.hit_the_database(at, lost[token]), f"job {id} was marked, but counted as crashed")
+
+
+RULES = (fencing, leases, rescues, settlements, causes, quiet, lost_claims, shutdowns, marks)
