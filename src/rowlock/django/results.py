@@ -12,7 +12,6 @@ from rowlock.django.compat import TaskError, TaskResultStatus
 from rowlock.django.task_job import CallInfo, TaskJob
 from rowlock.errors import JobFailed, LeaseLost, NotFound, ResultError
 from rowlock.features.results import sql as results
-from rowlock.model.attempts.context import headers_of
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.class_lookup import imported_class
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
@@ -60,7 +59,7 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
         reason = f"the job is {record.state} ({record.category})"
         errors.append(StoredError(exception_class_path=class_path(JobFailed), traceback=reason))
     workers = {each.attempt: each.worker for each in failed} | {record.attempt: record.worker}
-    info = CallInfo.read(headers_of(record.headers))
+    info = CallInfo.read(record.headers)
     result = task_job.result(
         id,
         record.queue,

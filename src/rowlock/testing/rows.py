@@ -81,7 +81,7 @@ def failed_row(
         attempt=context.attempt,
         max_attempts=context.max_attempts,
         timeout=subscription.timeout,
-        headers=None,
+        headers=dict(context.headers),
         lease_expires_at=None,
         worker=None,
         category=ErrorCategory.TIMED_OUT if isinstance(error, TimeoutError) else ErrorCategory.FAILED,

@@ -7,7 +7,6 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from rowlock.model.admin.problems import Problem
-from rowlock.model.attempts.context import headers_of
 from rowlock.model.attempts.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.helpers.durations import humanize
 from rowlock.model.helpers.validation import pluralize, shortened, with_stop
@@ -120,17 +119,13 @@ def subject(problem: Problem) -> str:
 
 
 def headers(record: JobRecord) -> dict[str, str]:
-    """Return a job's headers except Rowlock's own, tolerating invalid data that another program has stored."""
-    try:
-        stored = dict(json.loads(record.headers or "{}"))
-    except (TypeError, ValueError, RecursionError):
-        return {"headers": record.headers or ""}
-    return {name: value for name, value in stored.items() if not str(name).startswith(OWN_HEADER_PREFIX)}
+    """Return a job's headers except Rowlock's own."""
+    return {name: value for name, value in record.headers.items() if not name.startswith(OWN_HEADER_PREFIX)}
 
 
 def task_id(record: JobRecord) -> str | None:
     """Return the id of the Celery task that this job is a try of, if any."""
-    id = headers_of(record.headers).get(TASK_HEADER)
+    id = record.headers.get(TASK_HEADER)
     # The header alone proves nothing, because a program may pass on the headers of an HTTP request.
     return id if id and (record.key or "").startswith(f"{id}:") else None
 

@@ -17,7 +17,7 @@ def visible_record(access: Access, record: JobRecord) -> JobRecord:
         return record
     return replace(
         record,
-        headers=None,
+        headers={},
         error_summary=None,
         lock_name=record.lock_name and HIDDEN,
         limit_name=record.limit_name and HIDDEN,
