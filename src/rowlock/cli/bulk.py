@@ -17,7 +17,7 @@ from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
 from rowlock.model.helpers.introspection import evaluate_signature
-from rowlock.model.helpers.validation import MAX_ID, parsed_job_id, pluralize
+from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, parsed_job_id, pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
@@ -40,7 +40,13 @@ _FORCE = (
     "and --restart, drop a saga's compensations."
 )
 Force = Annotated[bool, typer.Option("--force", help=_FORCE)]
-_OWN_OPTIONS = {"runnable": {"replay"}, "restart": {"replay"}, "force": {"replay", "purge", "cancel"}}
+To = Annotated[int, typer.Option("--to", min=0, max=PRIORITY_MAX, help="The new priority. Smaller runs first.")]
+_OWN_OPTIONS = {
+    "runnable": {"replay"},
+    "restart": {"replay"},
+    "force": {"replay", "purge", "cancel"},
+    "to": {"prioritize"},
+}
 """The options that only some verbs have."""
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
@@ -54,6 +60,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
     def change(
         record: One = None,
         app: Application = None,
+        to: To = ...,  # pyright: ignore[reportArgumentType]  # for Typer, this default means required
         runnable: Runnable = False,
         restart: Restart = False,
         force: Force = False,
@@ -73,6 +80,8 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
             if runnable or restart:  # only `replay` takes these
                 method = partial(method, runnable=runnable, restart=restart)
+            if verb == "prioritize":
+                method = partial(method, to=to)
             by_filter = id is None
             selection = filter if by_filter else {"id": id}
             run = partial(method, by=by, detached=True, force=force, **selection)
@@ -180,6 +189,21 @@ run_now = _command(
     Examples:
       rowlock jobs run-now 42 newsroom.main:app
       rowlock jobs run-now --job news.publish --error-class httpx.ConnectError --yes
+    """,
+)
+prioritize = _command(
+    "prioritize",
+    "prioritized",
+    """Set the priority of pending jobs, to move urgent ones forward or a flood back. A job's default is 100.
+
+    Pass an ID, or at least one filter. Due times, locks and limits still apply, and ordered jobs keep their order.
+    A filter skips the jobs that have this priority already, are debounced or are compensating. Before it changes
+    several jobs, the command asks, unless --yes is given.
+
+    \b
+    Examples:
+      rowlock jobs prioritize 42 newsroom.main:app --to 0
+      rowlock jobs prioritize --job news.publish --to 200 --yes
     """,
 )
 rerun = _command(

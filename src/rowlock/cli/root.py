@@ -92,6 +92,7 @@ root.add_typer(
         cancel=bulk.cancel,
         run_now=bulk.run_now,
         rerun=bulk.rerun,
+        prioritize=bulk.prioritize,
         update=jobs.update,
         signal=jobs.signal,
         discard_signal=jobs.discard_signal,

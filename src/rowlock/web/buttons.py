@@ -10,6 +10,7 @@ from rowlock.store.jobs import transitions
 
 _TRANSITIONS = {  # the most common first
     "run_now": [transitions.RUN_NOW],
+    "prioritize": [transitions.UPDATE],
     "cancel": [each._replace(sources=transitions.ACTIVE) for each in CANCELS],
     "rerun": [transitions.RERUN],
     "replay_runnable": [transitions.UNBLOCK],

@@ -50,6 +50,7 @@ ACTIONS = {
     "compensate": "Compensate",
     "run_now": "Run now",
     "rerun": "Rerun",
+    "prioritize": "Prioritize",
 }
 
 
