@@ -158,6 +158,7 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
             "run_now",
             "rerun",
             "update",
+            "prioritize",
             "signal",
             "discard_signal",
             "pause",

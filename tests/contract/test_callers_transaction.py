@@ -95,6 +95,7 @@ class Shop:
             "app.jobs.purge": given(dead),
             "app.jobs.run_now": given(scheduled),
             "app.jobs.update": given(scheduled, priority=1),
+            "app.jobs.prioritize": given(scheduled, to=2),
             "app.jobs.rerun": given(succeeded),
             "app.schedules.put": given("new", ping, "@daily"),
             "app.schedules.delete": given("stored"),

@@ -200,7 +200,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     with engine.begin() as connection:
         connection.execute(sa.text("UPDATE rowlock_job SET payload = '{\"x' , headers = '{'"))
     damaged = cli("jobs", "show", id, "--payload", "--json").json
-    assert (damaged["payload"], damaged["headers"]) == ('{"x', "{")
+    assert (damaged["payload"], damaged["headers"]) == ('{"x', {})
 
 
 def test_counts_keep_due_and_scheduled_apart(cli: Cli, news: Any) -> None:

@@ -134,7 +134,7 @@ def test_a_job_gets_typed_arguments_options_and_an_audit_entry(cli: Cli, desk: A
     assert cli(*command).out == f"job {id} already has this key, so no new job was enqueued\n"
 
     record = desk.app.jobs.get(id)
-    assert (record.key, record.priority, record.lock_name, record.headers) == ("k", 3, "article:7", '{"origin":"hook"}')
+    assert (record.key, record.priority, record.lock_name, record.headers) == ("k", 3, "article:7", {"origin": "hook"})
     [entry] = desk.app.audit.list(action="enqueue").items
     assert (entry.detail, entry.count, entry.by) == ({"id": id, "job": "typed"}, 1, "ann")
     desk.app.run_burst()

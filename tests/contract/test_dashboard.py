@@ -279,10 +279,12 @@ def test_readers_change_nothing_and_see_no_input(shop: App, eve: Visitor, table:
         eve.get(f"/jobs/{dead}?show=arguments"),
         eve.get("/change?action=replay&state=dead"),
         eve.post("/change", action="replay", id=dead),
+        eve.get("/change?action=prioritize&state=pending"),
+        eve.post("/change", action="prioritize", id=dead, to=0),
         eve.post("/queues", action="pause", name="default"),
         eve.post("/schedules", action="run", name="nightly"),
     ]
-    assert [response.status_code for response in refused] == [403] * 5
+    assert [response.status_code for response in refused] == [403] * 7
     assert "hello" not in refused[0].text
     assert table.states() == ["dead"]
     assert shop.audit.list().items == []
@@ -510,6 +512,32 @@ def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTabl
     assert table.states() == ["pending"] * 3 + ["dead"] * 2
     [entry] = shop.audit.list().items
     assert (entry.action, entry.count, entry.by) == ("replay", 3, ADA)
+
+
+def test_a_list_of_pending_jobs_offers_to_prioritize(
+    shop: App, ada: Visitor, eve: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D2
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 2)
+    table.add(job="other")
+    *_, last = table.add(3, job="flood")
+    table.dead()
+    link = "/change?action=prioritize&amp;state=due&amp;job=flood"
+    assert link in ada.get("/jobs?state=due&job=flood").text
+    for visitor, path in (eve, "/jobs?state=due"), (ada, "/jobs?state=dead"), (ada, f"/jobs/{last}"):
+        assert "prioritize" not in visitor.get(path).text
+
+    def fields(path: str) -> dict[str, str]:
+        return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
+
+    def prioritize(path: str, to: int) -> str:
+        return ada.told(ada.post("/change", **fields(f"/change?{urlencode(fields(path))}&to={to}")))
+
+    assert "2 jobs prioritized." in prioritize(link.replace("&amp;", "&"), 200)
+    assert "1 job prioritized." in prioritize(link.replace("&amp;", "&"), 200)  # the rest of a long list
+    prioritize(f"/change?action=prioritize&state=due&chosen=yes&id={last}", 0)
+    for to in ("", "-1", "32768", "first"):
+        assert ada.post("/change", action="prioritize", id=last, to=to).status_code == 400
+    assert [row.priority for row in table.rows()] == [100, 200, 200, 0, 100]
 
 
 @pytest.mark.sql

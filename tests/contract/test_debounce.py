@@ -81,7 +81,7 @@ def test_the_last_arguments_and_options_win(t: TestApp, index: Indexer, enqueue:
     second = enqueue("zwö 📄", key="döc 📄", priority=7, lock="x", headers={"a": "b"}, timeout=9)
     assert (first.created, second.created, second.id) == (True, False, first.id)
     job = t.assert_enqueued(index.job, where={"version": "zwö 📄"}, count=1)[0].record
-    assert (job.priority, job.lock_name, job.headers, job.timeout.seconds) == (7, "x", '{"a":"b"}', 9)
+    assert (job.priority, job.lock_name, job.headers, job.timeout.seconds) == (7, "x", {"a": "b"}, 9)
     assert job.run_at == t.now + timedelta(seconds=5)
     assert t.jobs.explain(first.id).facts["debounced"]
     assert [drain_after(t, 4), drain_after(t, 1)] == [0, 1]

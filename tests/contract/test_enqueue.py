@@ -314,7 +314,7 @@ def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: JobGroup,
         wait_until(lambda: [row[0] for row in rows(engine, "state")] == ["succeeded"] * 2)
     child = app.jobs.list().items[0]
     assert child.id > parent.id
-    assert (child.queue, child.priority, child.headers, child.key) == ("default", 100, None, None)
+    assert (child.queue, child.priority, child.headers, child.key) == ("default", 100, {}, None)
 
 
 def test_payload_and_name_cannot_inject_sql(app: App, send: Any, engine: sa.Engine) -> None:

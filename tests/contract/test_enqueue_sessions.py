@@ -81,7 +81,7 @@ def test_enqueue_works_in_any_sql_mode(app: App, send: Any, engine: sa.Engine) -
             send.prepare(Text(text))._request.payload.encode()
         }
         found = app.jobs.get(one.id)
-        assert (found.key, found.headers, found.run_at - found.created_at) == (key, '{"a":"\\\\\'"}', timedelta(0, 5))
+        assert (found.key, found.headers, found.run_at - found.created_at) == (key, {"a": "\\'"}, timedelta(0, 5))
         assert [app.jobs.get(answer.id).queue for answer in many] == ["q'\\0", "q'\\1", "q'\\2"]
 
 

@@ -403,6 +403,15 @@ def test_a_user_who_cannot_read_the_version_still_enqueues(enqueuers_url: str) -
         assert app.databases["default"].has_checked_version
 
 
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O7: SQLite has no users")
+def test_a_user_who_may_not_update_can_only_preview_a_new_priority(enqueuers_url: str) -> None:  # contract: O7
+    with closing(App(enqueuers_url)) as app:
+        id = Shop(app).note.enqueue().id
+        with pytest.raises(sa.exc.DBAPIError, match="denied"):
+            app.jobs.prioritize(id, to=0)
+        assert app.jobs.prioritize(priority=100, to=0, dry_run=True).ids == (id,)
+
+
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no users")
 async def test_a_user_without_rights_is_told_how_to_migrate(enqueuers_url: str, engine: sa.Engine) -> None:
     # contract: S1

@@ -1,8 +1,9 @@
-"""Run now, restore and rerun, and the rules that all changes share."""
+"""Run now, restore, rerun and prioritize, and the rules that all changes share."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, JobGroup
+from rowlock import App, Context, JobGroup
 from rowlock.errors import ArgumentError, InvalidState, KeyTaken
 from rowlock.store import schema
 from rowlock.store.admin import bulk
@@ -24,6 +25,7 @@ calls: list[str] = []
 STATES = {
     "run_now": "pending",
     "cancel": "pending",
+    "prioritize": "pending",
     "rerun": "succeeded",
     "replay": "dead",
     "purge": "dead",
@@ -132,6 +134,63 @@ def test_rerun_never_copies_its_own_copies(app: App, monkeypatch: pytest.MonkeyP
     assert app.jobs.rerun(job="send", limit=20, progress=lambda _: update(app, state="succeeded")).count == 3
 
 
+@pytest.mark.sql
+@pytest.mark.parametrize(("moved", "to"), [("urgent", 0), ("flood", 200)])
+def test_urgent_jobs_move_past_a_backlog(app: App, moved: str, to: int) -> None:  # contract: O7, O6
+    app.queue("default", workers=1)
+    for kind, number in ("flood", 30), ("urgent", 3):
+        send.using(headers={"kind": kind}).enqueue_many([kind] * number)
+    assert app.jobs.prioritize(header=f"kind={moved}", to=to, by="ann").count == (30 if to else 3)
+    app.run_burst()
+    assert calls == ["urgent"] * 3 + ["flood"] * 30
+    [entry] = app.audit.list().items
+    assert (entry.action, entry.detail["to"], entry.count, entry.by) == ("prioritize", to, 30 if to else 3, "ann")
+
+
+async def test_prioritize_changes_only_the_priority_and_can_be_repeated(app: App) -> None:  # contract: O7
+    ids = [(await send.using(delay=delay, priority=9).aenqueue("a")).id for delay in (None, "1h", None)]
+    await send.aenqueue("bystander")
+    before = (await app.jobs.alist()).items
+    assert (await app.jobs.aprioritize(priority=9, to=0, dry_run=True)).ids == tuple(ids)
+    assert (await app.jobs.alist()).items == before
+    steps = [(await app.jobs.aprioritize(ids=ids, to=0, limit=2)).ids for _ in range(3)]
+    assert steps == [tuple(ids[:2]), (ids[2],), ()]
+    assert (await app.jobs.aprioritize(ids[0], to=0)).count == 1  # a repeated call by id is no error
+    assert (await app.jobs.alist()).items == [replace(job, priority=0) if job.id in ids else job for job in before]
+
+
+def test_prioritize_keeps_a_wait_and_skips_what_it_cannot_change(app: App, engine: sa.Engine) -> None:  # contract: O7
+    @app.job(name="parent", max_attempts=1, timeout=5)
+    def parent(ctx: Context) -> None:
+        ctx.child("child", send.using(delay="1h").prepare("child"))
+
+    with TestApp(app, engine=engine) as t:
+        done, waiting = send.enqueue("done").id, parent.enqueue().id
+        t.drain()
+        debounced = send.using(key="k", debounce="1d").enqueue("debounced").id
+        for id, why in (done, "succeeded"), (debounced, "debounced"):
+            with pytest.raises(InvalidState, match=why):
+                app.jobs.prioritize(id, to=1)
+        assert app.jobs.prioritize(ids=[done, waiting, debounced], to=1).ids == (waiting,)
+        assert (app.jobs.get(waiting).priority, app.jobs.get(waiting).run_at) == (1, None)
+        t.advance(hours=1)
+        t.drain()
+        assert app.jobs.get(waiting).state == "succeeded"
+
+
+@pytest.mark.databases("sqlite", reason="O7: these are refused before they reach the database")
+def test_prioritize_refuses_bad_input(app: App) -> None:  # contract: O7, Z1
+    id = send.enqueue("a").id
+    for wrong in [*({"to": to} for to in (-1, 32_768, None, "0", True)), {"force": True}, {"job": None}, {"id": id}]:
+        with pytest.raises(ArgumentError):
+            app.jobs.prioritize(**{"to": 0, "job": "send", **wrong})
+    with pytest.raises(ArgumentError, match="state='pending'"):
+        app.jobs.prioritize(to=0)
+    with pytest.raises(TypeError, match="'to'"):
+        app.jobs.run_now(job="send", to=0)
+    assert app.jobs.get(id).priority == 100
+
+
 @pytest.mark.parametrize("action", ["run_now", "rerun"])
 def test_an_action_joins_the_callers_transaction(app: App, engine: sa.Engine, action: str) -> None:  # contract: O7
     id = send.using(key="k", delay="1h").enqueue("a").id
@@ -164,7 +223,8 @@ def test_a_job_that_stops_matching_during_a_change_is_skipped(
         update(app, [ids[1]], error_class="Other")
         update(app, [ids[2]], state="running" if action == "cancel" else "blocked", lease_expires_at=lease)
 
-    done = getattr(app.jobs, action)(state=STATES[action], error_class="Timeout", progress=interfere)
+    own = {"to": 0} if action == "prioritize" else {}
+    done = getattr(app.jobs, action)(state=STATES[action], error_class="Timeout", progress=interfere, **own)
     assert (done.ids, reported) == ((ids[0], ids[3]), [1, 1, 1, 2])
 
 

@@ -80,7 +80,7 @@ def test_a_command_that_takes_one_filter_takes_all() -> None:  # contract: O1
         for name, each in command.commands["jobs"].commands.items()  # type: ignore[attr-defined]
         if "--state" in (taken := {option for parameter in each.params for option in parameter.opts})
     }
-    assert missing == {name: set() for name in ("list", "replay", "purge", "cancel", "run-now", "rerun")}
+    assert missing == {name: set() for name in ("list", "replay", "purge", "cancel", "run-now", "rerun", "prioritize")}
 
 
 @pytest.mark.rest

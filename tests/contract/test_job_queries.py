@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import pickle
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, State
+from rowlock import App, Context, State
 from rowlock.errors import ArgumentError, NotFound
 from rowlock.store.types import Clock
+from rowlock.testing import TestApp
+from support.databases import Database
 from support.jobtable import JobTable
+from support.statements import all_statements
 
 AppFactory = Callable[..., App]
 
@@ -121,12 +126,65 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     columns = {renamed.get(name, name): value for name, value in row._asdict().items()}
     assert names == columns.keys() - hidden - {"timeout_ms", "in_shutdown"} | more
     assert record.timeout.total_seconds() * 1000 == row.timeout_ms
-    stored = {name: columns[name] for name in names - more} | {"run_number": 1}
+    stored = {name: columns[name] for name in names - more} | {"run_number": 1, "headers": {"trace": "é"}}
     assert {name: getattr(record, name) for name in names - more} == stored
     assert "secret" not in repr(record)
     assert lease.token not in repr(record)
     assert app.jobs.payload(lease.id) == b'"a secret"'
     await app.aclose()
+
+
+def exports(app: App, t: TestApp, number: int) -> list[int]:
+    """Run jobs that report different progress. The even ones store a result, and the others fail."""
+    ids = [app.declared_jobs["export"].using(headers={"n": str(n)}).enqueue(n).id for n in range(number)]
+    t.drain()
+    return ids
+
+
+@pytest.fixture
+def t(app: App, engine: sa.Engine) -> Iterator[TestApp]:
+    @app.job(name="export", max_attempts=1, timeout=30, keep_result="1h")
+    def export(ctx: Context, n: int) -> int:
+        ctx.progress(n, 99)
+        return n // (1 - n % 2)
+
+    with TestApp(app, engine=engine, allow_failures=True) as t:
+        yield t
+
+
+@pytest.mark.sql
+def test_every_call_returns_the_whole_record(app: App, t: TestApp) -> None:  # contract: O1, P2
+    ids = exports(app, t, 3)
+    whole = [app.jobs.get(id) for id in reversed(ids)]
+    assert [job.progress and job.progress.done for job in whole] == [2, 1, 0]
+    assert [job.result_expires_at for job in whole] == [t.now + timedelta(hours=1), None, t.now + timedelta(hours=1)]
+    for options in ({}, {"job": "export"}, {"search": "export"}, {"job": "export", "timeout": 600}):
+        assert app.jobs.list(**options).items == whole
+    assert app.jobs.list(state="succeeded").items == whole[::2]
+    assert app.jobs.list(state="dead", search="export", timeout=600).items == [whole[1]]
+    assert [group.latest for group in app.jobs.failures()] == [whole[1]]
+
+
+def test_a_page_takes_as_many_statements_for_few_jobs_as_for_many(app: App, t: TestApp, database: Database) -> None:
+    # contract: O1
+    exports(app, t, 12)
+    counts: list[int] = []
+    for limit in (2, 12):
+        with all_statements(database) as sent:
+            assert all(job.progress for job in app.jobs.list(limit=limit).items)
+        counts.append(len(sent))
+    assert counts[0] == counts[1] > 0
+
+
+def test_unreadable_headers_are_empty_and_break_no_list(app: App, table: JobTable) -> None:  # contract: O1
+    damaged = [None, "", "{", "[]", "7", '{"a":1}', r'{"a":"\ud800"}', "[" * 5_000]
+    for headers in [*damaged, '{"a":"é"}']:
+        table.add(headers=headers)
+    good, *others = app.jobs.list().items
+    assert [job.headers for job in others] == [{}] * len(damaged)
+    # Web frameworks serialize a record with `asdict`, and caches pickle it.
+    assert asdict(good)["headers"] == {"a": "é"}
+    assert {pickle.loads(pickle.dumps(good))} == {good}
 
 
 async def test_an_unknown_id_is_not_found(app: App) -> None:

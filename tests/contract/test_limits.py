@@ -217,6 +217,27 @@ async def test_a_job_starts_as_soon_as_the_worker_has_stored_its_new_limit(
         assert (await live.ended(job)).state == "succeeded"
 
 
+def test_a_prioritized_job_moves_to_the_front_of_its_wait_list(case: TestApp, app: App, engine: sa.Engine) -> None:
+    # contract: O7
+    app.limit("api", concurrency=1)
+    started: list[int] = []
+
+    @app.job(limit="api", **POLICY)
+    def call(number: int) -> None:
+        started.append(number)
+
+    case.drain()
+    app.limits.set("api", concurrency=0)
+    *_, last = call.enqueue_many(range(5))
+    case.drain()
+    app.jobs.prioritize(last.id, to=0)
+    with engine.connect() as conn:  # all five are still parked on one list
+        assert [len(key) for key in conn.scalars(sa.select(schema.job.c.wait_key).distinct())] == [32]
+    app.limits.reset("api")
+    case.drain()
+    assert started == [4, 0, 1, 2, 3]
+
+
 def test_a_changed_period_starts_a_new_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F3
     app.limit("mail", rate=2, every="1d")

@@ -223,7 +223,7 @@ def test_a_job_continues_with_its_key_its_signals_and_its_values(shop: Shop, is_
     by_key.signal(say, 5)
     t.drain()
     assert (by_key.published(stage), list(t.steps(id))) == (Stage("15"), ["hear:0"])
-    assert ((job := t.jobs.get(id)).headers, job.run_number, job.continued_at) == ('{"from":"é"}', 3, t.now)
+    assert ((job := t.jobs.get(id)).headers, job.run_number, job.continued_at) == ({"from": "é"}, 3, t.now)
     assert shop.count("rowlock_signal") == 0
 
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 import sqlalchemy as sa
@@ -283,6 +284,29 @@ def test_a_chosen_job_is_changed_only_in_its_schema(shop: Shop, ada: Visitor) ->
     assert 'name="id" value="default.globex:1"' in ada.get("/jobs?state=dead").text
     done = ada.post("/change", **form_of(ada.get("/change?action=replay&state=dead&chosen=yes&id=default.globex:1")))
     assert (done.headers["location"], dead(shop.app)) == ("/in/default.globex/jobs/1", [0, 2, 0, 0])
+
+
+def test_prioritize_changes_the_named_schemas(
+    shop: Shop, cli: Cli, ada: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: V6, O7
+    ids = {name: shop.charge.using(schema=name).enqueue(1).id for name in ("acme", "hooli")}
+
+    def priorities() -> list[int]:
+        return [shop.app.jobs.get(id, database=name).priority for name, id in ids.items()]
+
+    command = ("jobs", "prioritize", "--job", "shop.charge")
+    assert "--to" in cli(*command, "--all-schemas", "--yes").err
+    assert "--all-schemas" in cli(*command, "--to", "1", "--yes").sentence
+    assert cli(*command, "--to", "1", "--dry-run", "--json").json["schemas"] == {"default.acme": 1, "default.hooli": 1}
+    for answer, expected in ("n\n", [100, 100]), ("y\n", [2, 2]):
+        type_in(monkeypatch, answer)
+        cli(*command, "--to", "2")
+        assert priorities() == expected
+    cli("jobs", "prioritize", str(ids["acme"]), "--to", "3", "--schema", "acme")
+    question = form_of(ada.get(f"/change?action=prioritize&state=due&chosen=yes&id=default.hooli:{ids['hooli']}"))
+    ada.post("/change", **form_of(ada.get(f"/change?{urlencode(question, doseq=True)}")))
+    assert priorities() == [3, 0]
 
 
 def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:  # contract: V6, D2

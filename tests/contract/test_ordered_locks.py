@@ -162,6 +162,17 @@ def test_no_job_overtakes(e: Events, how: str) -> None:  # contract: F7
     assert (e.drained(), e.drained(minutes=2)) == ("", "1 2 3")
 
 
+@pytest.mark.parametrize("are_parked", [False, True])
+def test_prioritize_does_not_overtake(e: Events, are_parked: bool) -> None:  # contract: F7, O7
+    first, second, third = e.line("snooze" if are_parked else "")
+    if are_parked:
+        assert e.drained() == ""
+    assert e.t.jobs.prioritize(first, to=200).count == 1
+    assert e.t.jobs.prioritize(ids=[second, third], to=1).count == 2
+    assert e.t.jobs.prioritize(third, to=0).count == 1
+    assert e.drained(minutes=1) == "1 2 3"
+
+
 def test_run_now_does_not_overtake(e: Events) -> None:  # contract: F7
     first, second, _ = e.line(first=e.ordered.using(delay="1d"), second=e.ordered.using(delay="1d"))
     e.t.jobs.run_now(second)

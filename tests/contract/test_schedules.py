@@ -966,6 +966,7 @@ def test_a_run_keeps_its_scheduled_time(app_factory: Callable[..., App], engine:
             case.advance(hours=2)
             case.drain()
         [job] = app.jobs.list(state="dead").items
+        assert job.headers == headers
         for repeat in (app.jobs.replay, app.jobs.rerun):
             repeat(job.id)
             case.drain()

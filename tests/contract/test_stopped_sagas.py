@@ -255,7 +255,7 @@ def test_a_whole_saga_can_be_restarted_again_and_again(shop: Shop) -> None:  # c
         shop.t.drain()
         assert jobs.replay(state="cancelled", restart=True).ids == (id,)
     assert (shop.run(id, 9), shop.calls) == ("succeeded", [*["charge", "refund"] * 2, "charge", "ship"])
-    assert jobs.get(jobs.rerun(id).new_ids[0]).headers is None
+    assert jobs.get(jobs.rerun(id).new_ids[0]).headers == {}
 
 
 def test_a_compensated_child_can_be_restarted_for_a_parent_that_goes_on(shop: Shop) -> None:  # contract: U22

@@ -109,6 +109,27 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
 
 
 @SERVERS
+def test_a_tenants_jobs_are_prioritized_and_listed_whole(
+    app_factory: AppFactory, database: Database, home: str
+) -> None:
+    # contract: V6, O1, O7
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schemas": [home]}}})
+
+    @app.job(max_attempts=1, timeout=30, name="export", keep_result=600)
+    def export(ctx: Context) -> None:
+        ctx.progress(1, note=ctx.schema or "main")
+
+    for schema in (None, home):
+        export.using(schema=schema).enqueue()
+    with app.in_schema(home):
+        assert app.jobs.prioritize(job="export", to=0).count == 1
+    app.run_burst()
+    jobs = [job for name in app.databases for job in app.jobs.list(database=name).items]
+    assert [(job.priority, job.progress.note) for job in jobs] == [(100, "main"), (0, home)]
+    assert all(job.result_expires_at for job in jobs)
+
+
+@SERVERS
 @pytest.mark.parametrize("form", FORMS)
 async def test_the_setting_leaves_a_handlers_own_sql_alone(
     app_factory: AppFactory, database: Database, engine: sa.Engine, home: str, form: str

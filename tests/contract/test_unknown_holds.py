@@ -77,7 +77,7 @@ def test_an_operator_can_only_cancel_it(app: App, table: JobTable) -> None:  # c
         for change in (app.jobs.run_now, app.jobs.replay, app.jobs.purge, partial(app.jobs.update, priority=1)):
             with pytest.raises(InvalidState):
                 change(id)
-    assert app.jobs.run_now(queue="default").count == 0
+    assert app.jobs.run_now(queue="default").count == app.jobs.prioritize(queue="default", to=1).count == 0
     assert len(app.jobs.list().items) == len(ids)
     app.status()
     for page in ("/", "/jobs", "/jobs?state=waiting", "/jobs?state=due", "/queues"):

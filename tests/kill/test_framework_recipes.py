@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import sqlite3
 import subprocess
@@ -363,7 +362,7 @@ def test_the_chord_of_the_celery_example_writes_its_invoice(recipe: Recipe, faul
         recipe.app.jobs.replay(member.id)
         recipe.finish()
         assert recipe.effects("write_invoice(") == []
-        celery_id = json.loads(member.headers)["rowlock-task"]
+        celery_id = member.headers["rowlock-task"]
         checks = recipe.app.jobs.list(job="celery.chord_unlock", search=celery_id).items
         recipe.app.jobs.rerun(max(job.id for job in checks))
     else:

@@ -12,7 +12,7 @@ from rowlock import App, JobGroup
 from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken
 from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store.jobs import settle
-from rowlock.store.types import SettleResult
+from rowlock.store.types import Claimed, SettleResult
 from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
@@ -69,6 +69,26 @@ def test_a_job_is_either_postponed_or_claimed(app: App, table: JobTable) -> None
         postponed, claimed = in_threads(postpone, claim)
         assert postponed != claimed
         assert table.row(id).state == ("running" if claimed else "pending")
+
+
+def test_jobs_that_are_prioritized_during_claims_are_claimed_once(app: App, table: JobTable) -> None:  # contract: O7
+    ids = table.add(600)
+    start = barrier(3)
+
+    def prioritize() -> list[int]:
+        start.wait()
+        return list(app.jobs.prioritize(state="pending", to=0).ids)
+
+    def claim() -> list[Claimed]:
+        start.wait()
+        return [job for _ in range(10) for job in table.claim(20)]
+
+    first, second, claimed = in_threads(prioritize, prioritize, claim)
+    claimed += table.claim(600)
+    assert sorted(job.id for job in claimed) == ids
+    # No job was changed after its claim, and the results name exactly the changed ones.
+    assert {job.id for job in claimed if job.priority == 0} == {*first, *second}
+    assert {row.id for row in table.rows() if row.priority == 0} == {*first, *second}
 
 
 def test_a_concurrent_replay_and_purge_change_each_job_once(app: App, table: JobTable) -> None:  # contract: O2

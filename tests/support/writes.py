@@ -66,6 +66,7 @@ def rows(work: Any) -> dict[str, Row]:
         "update by key": Row(
             "jobs.update", lambda do, ids: do(job="work", key="urge", priority=7), job("urge", "priority = 7")
         ),
+        "prioritize": Row("jobs.prioritize", lambda do, ids: do(queue="now", to=8), job("now", "priority = 8")),
         "run now": Row("jobs.run_now", lambda do, ids: do(ids["now"]), job("now", due)),
         "replay": Row("jobs.replay", lambda do, ids: do(ids["replay"]), job("replay")),
         "replay in bulk": Row("jobs.replay", lambda do, ids: do(queue="replays"), job("replays")),

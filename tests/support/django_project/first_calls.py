@@ -95,6 +95,7 @@ CALLS = {
     **{f"jobs.{name}": call(SUCCEEDED) for name in ("rerun", "result")},
     **{f"jobs.{name}": call(job="old_report", key="a") for name in ("cancel", "list")},
     **dict.fromkeys(["jobs.counts", "jobs.failures", "retention.plan", "retention.violations"], call()),
+    "jobs.prioritize": call(PENDING, to=7),
     "jobs.update": call(PENDING, priority=7),
     "limits.set": call("bank", concurrency=2),
     "limits.reset": call("bank"),
