@@ -116,8 +116,9 @@ def test_a_tenants_jobs_are_prioritized_and_listed_whole(
     app = app_factory(settings={"database": {"default": {"url": database.url, "schemas": [home]}}})
 
     @app.job(max_attempts=1, timeout=30, name="export", keep_result=600)
-    def export(ctx: Context) -> None:
+    def export(ctx: Context) -> int:
         ctx.progress(1, note=ctx.schema or "main")
+        return 7
 
     for schema in (None, home):
         export.using(schema=schema).enqueue()
