@@ -9,13 +9,17 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
 
 from rowlock import App, BatchEnded, JobGroup
 from rowlock.store.admin import scan
 from rowlock.store.admin.limits import declare
 from rowlock.store.workers import write_alive
+from support.databases import Database
 from support.jobtable import JobTable
 from support.visitor import EVE, Visitor, by_name
+
+REFRESH = {"hx-request": "true"}
 
 
 @pytest.fixture
@@ -35,12 +39,18 @@ def ada(app: App) -> Visitor:
 
 
 @pytest.fixture
-def no_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every scan stops after three jobs."""
+def slow_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A refresh stops after three jobs, and a person's request has all the time."""
     for name in ("FILTER_WINDOW", "STATE_WINDOW", "FILTER_SAMPLE", "SEARCH_WINDOW"):
         monkeypatch.setattr(scan, name, 3)
-    for name in ("SEARCH_S", "FILTER_S"):
-        monkeypatch.setattr(f"rowlock.web.pages.jobs.{name}", 0)
+    monkeypatch.setattr("rowlock.web.pages.jobs.REFRESH_TIMEOUT_S", 0)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 600)
+
+
+@pytest.fixture
+def no_time(slow_refresh: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every scan stops after three jobs."""
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 0)
 
 
 def listed(visitor: Visitor, path: str) -> list[int]:
@@ -97,6 +107,69 @@ def test_a_search_says_how_far_it_got(ada: Visitor, table: JobTable) -> None:  #
         assert listed(ada, more) == old
         assert "time limit" not in ada.text(more)
     assert link(ada, f"/jobs?search={old[0]}", f"a {old[0]}") == f"/jobs/{old[0]}"
+
+
+@pytest.mark.usefixtures("slow_refresh")
+def test_a_filter_finds_jobs_that_a_refresh_has_no_time_for(
+    ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D5
+    monkeypatch.setattr("rowlock.web.pages.jobs.PAGE", 1)
+    ids: list[int] = []
+    for _ in range(2):
+        ids += table.add(job="rare", queue="mail", lock_name="ann", headers='{"tag":"vip"}')
+        table.add(8)
+    for query in ("job=rare", "queue=mail", "header=tag%3Dvip", "lock=ann&state=due"):
+        path = f"/jobs?{query}"
+        assert listed(ada, path) == ids[1:]
+        assert listed(ada, link(ada, path, "Older")) == ids[:1]
+        assert "Due 2 Retrying Waiting" in ada.text(path)
+        assert "hx-get" not in ada.get(path).text
+        assert ada.get(path, **REFRESH).status_code == 204
+    assert "Cancel 2 jobs?" in ada.text("/change?action=cancel&job=rare")
+
+
+@pytest.mark.usefixtures("slow_refresh")
+def test_a_quick_filter_stays_live_until_its_jobs_are_too_old(ada: Visitor, table: JobTable) -> None:  # contract: D5
+    path = "/jobs?key=order:7"
+    [id] = table.add(key="order:7")
+    assert "hx-get" in ada.get(path).text
+    assert f'id="record-{id}"' in ada.get(path, **REFRESH).text
+    table.add(8)
+    assert ada.get(path, **REFRESH).status_code == 204
+    assert listed(ada, path) == [id]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")
+@pytest.mark.usefixtures("slow_refresh")
+@pytest.mark.rest
+def test_small_schemas_dont_shorten_the_search_of_a_large_one(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D5, V6
+    large, small = names = [f"{database.parsed.database}{each}" for each in "ab"]
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schemas": names}}})
+    timeouts: list[float] = []
+
+    @app.job(max_attempts=1, timeout=30)
+    def charge() -> None: ...
+
+    def timed_scan(*arguments: Any, **options: Any) -> Any:
+        timeouts.append(options["timeout_s"])
+        return scan.scan(*arguments, **options)
+
+    monkeypatch.setattr("rowlock.web.pages.jobs.scan", timed_scan)
+    try:
+        ids = {name: charge.using(schema=name, key="rare").enqueue().id for name in (large, small)}
+        app.enqueue_many([charge.using(schema=large).prepare()] * 8)
+        ada = Visitor(app.dashboard(authorize=by_name))
+        page = ada.text("/jobs?key=rare")
+        assert all(f"{id} default.{name} due rare" in page for name, id in ids.items())
+        assert timeouts == [0, 0, 0, 600]
+        assert "Due 2 Retrying" in ada.text("/jobs?key=rare&state=dead")
+        assert ada.get("/jobs?key=rare", **REFRESH).status_code == 204
+    finally:
+        with engine.begin() as conn:
+            for name in names:
+                conn.exec_driver_sql(f"DROP SCHEMA {name}" + (" CASCADE" if engine.name == "postgresql" else ""))
 
 
 @pytest.mark.rest

@@ -87,6 +87,25 @@ def test_unread_signals_are_reported_once_however_the_job_ends(
         assert [each.name for each in t.app.steps.get(ids[end]).signals] == ["say"]
 
 
+@pytest.mark.sql
+def test_the_advice_on_unread_signals_fits_how_the_jobs_ended(shop: Shop) -> None:  # contract: U15
+    @shop.job()
+    def session(ctx: Context, dies: bool) -> None:
+        if dies:
+            raise Dead("no")
+
+    def advice_after(*, dies: bool) -> tuple[bool, bool]:
+        session.signal(say, 1, id=session.enqueue(dies).id)
+        shop.t.drain()
+        [advice] = [each.advice for each in shop.t.app.status().problems if each.kind == "unread_signal"]
+        return "replay" in advice, "continue_as_new" in advice
+
+    assert advice_after(dies=True) == (True, False)
+    assert advice_after(dies=False) == (True, True)
+    shop.t.jobs.purge(state="dead")
+    assert advice_after(dies=False) == (False, True)
+
+
 def test_a_replay_reads_a_reported_signal(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:  # contract: U15
     @shop.job()
     def session(ctx: Context) -> None:

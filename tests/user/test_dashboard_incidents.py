@@ -117,6 +117,46 @@ def test_a_partner_is_down(deploy: Deploy, ann: Operator) -> None:  # contract: 
     ann.sees_no_problem()
 
 
+@pytest.mark.parametrize("ann", [1366], indirect=True)
+def test_a_bad_days_failures_and_buttons_fit_on_the_first_screen(deploy: Deploy, ann: Operator) -> None:  # contract: D1
+    app = deploy()
+
+    def fail(is_final: bool) -> None:
+        raise (Dead if is_final else SafeError)("The partner has refused the request, and explains why. " * 8)
+
+    for name, finals in {"mail": [True, False], "crm": [True], "refund": [True]}.items():
+        app.job(name=f"desk.{name}")(fail).enqueue_many(finals * 12)
+    app.run_burst()
+    app.declared_jobs["desk.crm"].using(queue="unserved").enqueue(True)
+    ann.opens(app)
+    boxes = [each.bounding_box() for each in ann.page.get_by_role("link", name=re.compile("^(Replay|Run now)")).all()]
+    assert [box["y"] + box["height"] <= 800 for box in boxes] == [True] * 4
+    assert min(each.bounding_box()["width"] for each in ann.page.locator("td.reason").all()) > 300
+
+
+@pytest.mark.parametrize("ann", [1280], indirect=True)
+def test_a_refresh_keeps_the_counts_that_it_has_no_time_for(
+    deploy: Deploy, ann: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D5
+    monkeypatch.setattr("rowlock.store.admin.scan.FILTER_SAMPLE", 3)
+    monkeypatch.setattr("rowlock.web.pages.jobs.REFRESH_TIMEOUT_S", 0)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 600)
+    app = deploy()
+
+    @app.job(name="shop.flood")
+    def flood(number: int) -> None: ...
+
+    ids = [each.id for each in flood.enqueue_many(range(9))]
+    ann.opens(app)
+    ann.page.goto(f"{ann.page.url}jobs?job=shop.flood&state=cancelled")
+    for count in (1, 2):
+        app.jobs.cancel(ids[count])
+        ann.sees(f"^Cancelled {count}$")
+        tabs = " ".join(ann.page.locator(".tabs").inner_text().split())
+        assert tabs.startswith("All Due 9 Retrying Waiting Scheduled Running")
+    ann.sees("live, except for some counts")
+
+
 def test_a_step_name_is_not_broken_into_lines(deploy: Deploy, ann: Operator) -> None:  # contract: D1
     app = deploy()
 

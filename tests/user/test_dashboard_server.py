@@ -182,6 +182,29 @@ def test_a_short_password_fails_early(tmp_path: Path, verb: str) -> None:  # con
     assert "web.password has 5 characters" in done.stdout + done.stderr
 
 
+def test_options_override_the_host_and_the_port(tmp_path: Path, database_url: str) -> None:  # contract: D1
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        app = f"App({database_url!r}, settings={ {'web': {'host': '192.0.2.1', 'port': port}} })"
+        (tmp_path / "shop.py").write_text(f"from rowlock import App\napp = {app}\napp.migrate()")
+        web = ("web", "shop:app", "--host", "127.0.0.1")
+        refused = run_python("-m", "rowlock", *web, folder=tmp_path)
+        assert (refused.returncode, "--port" in refused.stderr) == (1, True)
+        with command(tmp_path, *web, "--port", "0") as (_, url):
+            assert httpx2.get(url, follow_redirects=True, timeout=BOUND, trust_env=False).status_code == 200
+
+
+def test_a_public_host_needs_the_password(tmp_path: Path) -> None:  # contract: D3
+    web = ("web", "shop:app", "--host", "0.0.0.0")
+    write_program(tmp_path)
+    refused = run_python("-m", "rowlock", *web, folder=tmp_path)
+    assert (refused.returncode, "Set web.password" in refused.stderr) == (1, True)
+    write_program(tmp_path, password=PASSWORD)
+    with command(tmp_path, *web) as (_, url):
+        assert urlsplit(url).hostname == "0.0.0.0"
+        assert httpx2.get(url, timeout=BOUND, trust_env=False).headers["location"].startswith("/login")
+
+
 def test_the_demo_has_a_history_and_problems_that_a_replay_solves(tmp_path: Path) -> None:  # contract: D1
     began = datetime.now(UTC)
     with (

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from rowlock.admin.diagnosis import dead_letters, of_groups
+from rowlock.admin.diagnosis import of_groups
 from rowlock.admin.schemas.sums import SharedFailure, grouped
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
@@ -24,19 +24,14 @@ def merge_problems(problems: Iterable[Problem], groups: Sequence[SharedFailure])
         schemas = tuple(dict.fromkeys(each.database for each in same))
         if len(schemas) == 1:
             yield from same
-        elif not _is_of_failures(worst):
+        elif not is_of_failures(worst):
             yield _likewise(worst, same, schemas)
-        elif in_state := [each for each in groups if each.state is _STATES[worst.kind]]:
-            yield _of_failures(worst, in_state)
+        elif any(each.state is _STATES[worst.kind] for each in groups):
+            yield across_schemas(worst, groups)
 
 
-def dead_letters_in(groups: Sequence[SharedFailure]) -> Iterator[Problem]:
-    """Yield one problem for the blocked jobs of all schemas, and one for the dead."""
-    for problem in dead_letters(groups):
-        yield _of_failures(problem, [each for each in groups if each.state is _STATES[problem.kind]])
-
-
-def _is_of_failures(problem: Problem) -> bool:
+def is_of_failures(problem: Problem) -> bool:
+    """Return whether a problem sums up the failure groups of one state."""
     return problem.kind in _STATES and problem.table is None
 
 
@@ -45,10 +40,12 @@ def _cause(problem: Problem) -> object:
         return problem.kind, problem.limit, problem.advice
     if problem.kind is ProblemKind.UNREADABLE:  # the summary tells a schema that needs a migration from a locked one
         return problem.kind, problem.table, problem.summary.replace(repr(problem.database), "")
-    return problem.kind, problem.queue, problem.table, problem.limit, None if _is_of_failures(problem) else problem.job
+    return problem.kind, problem.queue, problem.table, problem.limit, None if is_of_failures(problem) else problem.job
 
 
-def _of_failures(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
+def across_schemas(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
+    """Restate a problem of retrying, blocked or dead jobs for all schemas that have groups in that state."""
+    groups = [each for each in groups if each.state is _STATES[worst.kind]]
     schemas = tuple(sorted({name for each in groups for name in each.schemas}))
     found = of_groups(worst.kind, groups, worst.advice, where=f" in {pluralize(len(schemas), 'schema')}")
     database = max(groups, key=lambda each: (each.job != OTHERS, each.count)).schemas[0]  # where `job_id` is

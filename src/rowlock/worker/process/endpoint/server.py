@@ -48,14 +48,14 @@ def as_json(is_healthy: bool, value: object) -> Answer:
     return Answer(is_healthy, json.dumps(value, indent=2) + "\n")
 
 
-def listen(section: str, host: str, port: int, **options: Any) -> socket.socket:
+def listen(section: str, host: str, port: int, *, set_where: str = "in the settings", **options: Any) -> socket.socket:
     """Return a socket that listens where this section of the settings says. Raises `StartRefused`."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, **options)
     except OSError as error:
         raise StartRefused(
             f"Can't listen on {section}.host {host!r}, {section}.port {port} ({error.strerror or error}). Set a local "
-            "address and a free port in the settings."
+            f"address and a free port {set_where}."
         ) from error
 
 
