@@ -177,6 +177,19 @@ def test_pages_keep_the_important_queues_and_failures_and_count_all(  # contract
     assert last in ada.get("/metrics").text
 
 
+@pytest.mark.sql
+@pytest.mark.rest
+def test_a_filter_in_a_backlog_doesnt_fetch_each_id(  # contract: D5
+    app_factory: Callable[..., App], jobs: JobGroup, table: JobTable, rows_of: Callable[..., int]
+) -> None:
+    app = app_factory(jobs)
+    table.add(key="rare")
+    table.add(2_500)
+    pages: list[Any] = []
+    assert rows_of(lambda: pages.append(app.jobs.list(state="due", key="rare", timeout=600))) < 50
+    assert [each.key for each in pages[0].items] == ["rare"]
+
+
 @pytest.mark.rest
 def test_declarations_and_workers_dont_make_a_page_longer(  # contract: D8
     app_factory: Callable[..., App], jobs: JobGroup, database: Any, engine: sa.Engine
