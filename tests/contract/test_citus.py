@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import product
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Lifecycle, QueueTable, RowLock, Signal, Ttl
+from rowlock import App, Archive, Context, Dead, Lifecycle, QueueTable, RowLock, Signal, Ttl
 from rowlock.errors import DatabaseBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
+from support.django_site import Site
 from support.jobtable import JobTable
+from support.live import Live
 from support.proxy import Proxy
+from support.queue_tables import FORMS, Queue
 from support.urls import plain
 from support.waiting import BOUND, wait_until
 
@@ -41,7 +46,7 @@ def test_a_move_waits_for_a_transaction_that_has_only_locked_rows(
         with db.transaction(own) if owner == "rowlock" else callers.begin_nested():
             conn = own if owner == "rowlock" else callers
             if owner == "caller":
-                db.dialect.enqueue.tables_id(conn, db)
+                db.dialect.connector.share_transaction(conn, db)
             conn.exec_driver_sql("SELECT id FROM rowlock_job FOR UPDATE")
             moved = pool.submit(citus.move, database.parsed, citus.SCHEMA)
             wait_until(lambda: moved.done() or citus.run(database.parsed, WAITS_FOR_SHARD))
@@ -178,73 +183,243 @@ def test_type_lookups_stay_fast_after_a_session_reset(app_factory: Callable[...,
     assert seen == ["off"] * 3
 
 
+MANAGE_META = "SELECT citus_add_local_table_to_metadata('public.rowlock_meta');"
+
+
+def nothing() -> None: ...
+
+
+def advice_at_start(app: App, caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Start a worker, and return the SQL that each of its warnings asks for."""
+    caplog.clear()
+    app.run_burst()
+    return [each.partition(" run: ")[2] for each in caplog.messages if "Citus" in each]
+
+
 # contract: V5
 @CLUSTER
-@pytest.mark.parametrize(
-    ("distributed", "warnings"), [("", 0), ("shop", 1), ("acme", 1), ("jobs", 1), ("shop jobs acme", 0)]
-)
-def test_the_start_warns_once_of_jobs_on_the_coordinator(
-    app_factory: Callable[..., App],
-    database: Database,
-    caplog: pytest.LogCaptureFixture,
-    distributed: str,
-    warnings: int,
+@pytest.mark.new_database
+def test_the_start_prints_the_statements_that_are_missing(
+    app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
-    settings = {"database": {"default": {"url": database.url, "schema": "jobs", "schemas": ["acme"]}}}
-    app = app_factory(migrate=False, settings=settings)
+    url = database.parsed
+    citus.use_public(url)
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schema": "public", "schemas": ["a"]}}})
+    app.job(name="ping", max_attempts=1, timeout=30)(nothing)
+    assert advice_at_start(app, caplog) == []  # no table is on a node
+    citus.run(url, "CREATE TABLE orders (id int)", "SELECT create_reference_table('orders')")
+    assert advice_at_start(app, caplog) == [f"{MANAGE_META} {MANAGE_META.replace('public', 'a')}"]
+    citus.run(url, "SELECT citus_schema_distribute('a')")
+    assert advice_at_start(app, caplog) == [MANAGE_META]
+    citus.run(url, MANAGE_META, "CREATE TABLE alembic_version (version_num text)")
+    assert advice_at_start(app, caplog) == []
+    citus.run(url, "SELECT undistribute_table('public.rowlock_meta')")
+    assert advice_at_start(app, caplog) == [MANAGE_META]
+
+
+# contract: V5
+@CLUSTER
+@pytest.mark.new_database
+def test_a_role_that_cannot_insert_into_rowlock_meta_is_warned(
+    app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, role = database.parsed, f"{database.parsed.database}_role"
+    place(database, app_factory, "coordinator", "sharded")
     citus.run(
-        database.parsed,
-        "SET citus.enable_schema_based_sharding = off",
-        *(f"CREATE SCHEMA {name}" for name in ("shop", "jobs", "acme")),
-        *(f"SELECT citus_schema_distribute('{name}')" for name in distributed.split()),
-        "CREATE TABLE shop.orders (id int)",
+        url,
+        f"CREATE ROLE {role} LOGIN PASSWORD 'secret'",
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}",
+        f"REVOKE INSERT ON rowlock_meta FROM {role}",
     )
+    try:
+        app = app_factory(migrate=False, url=plain(url.set(username=role, password="secret")))
+        ping = app.job(name="ping", max_attempts=1, timeout=30, transactional=True)(nothing)
+        for advice in ([f"GRANT INSERT ON public.rowlock_meta TO {role};"], []):
+            id_ = ping.enqueue().id
+            assert (advice_at_start(app, caplog), app.jobs.get(id_).state) == (advice, "succeeded")
+            citus.run(url, "SELECT 1", *advice)
+    finally:
+        citus.run(url, f"DROP OWNED BY {role}", f"DROP ROLE {role}")
 
-    @app.job(max_attempts=1, timeout=30)
-    def ping() -> None: ...
 
-    app.migrate()
-    with app.worker_thread():
-        ping.wait_result(ping.enqueue().id, timeout=BOUND)
-    assert caplog.text.count("on the coordinator") == warnings
+# contract: V5
+@CLUSTER
+@pytest.mark.new_database
+def test_a_running_handler_does_not_hold_up_the_advised_statement(
+    app_factory: Callable[..., App], database: Database
+) -> None:
+    citus.use_public(database.parsed)
+    app = app_factory()
+
+    @app.job(max_attempts=1, timeout=30, transactional=True)
+    def advise() -> None:
+        citus.run(database.parsed, f"SET lock_timeout = '{BOUND}s'", MANAGE_META)
+
+    id_ = advise.enqueue().id
+    app.run_burst()
+    assert app.jobs.get(id_).state == "succeeded"
+
+
+# contract: V5
+@CLUSTER
+def test_a_read_only_transaction_can_be_shared(table: JobTable) -> None:
+    with table.db.begin() as conn:
+        conn.exec_driver_sql("SET TRANSACTION READ ONLY")
+        table.db.dialect.connector.share_transaction(conn, table.db)
+
+
+LEDGERS = {
+    "plain": "SELECT 1",
+    "sharded": "SELECT create_distributed_table('shop.ledger', 'note', shard_count := 2)",
+    "reference": "SELECT create_reference_table('shop.ledger')",
+    "schema": "SELECT citus_schema_distribute('shop')",
+}
+PLACES = pytest.mark.parametrize(
+    ("jobs", "rows"), [each for each in product(("coordinator", "node"), LEDGERS) if each != ("coordinator", "plain")]
+)
+# The SELECT writes nothing. It shows the note to the node with the jobs, so that this node's answer is lost, too.
+BOOK = "INSERT INTO shop.ledger VALUES ('{0}'); SELECT '{0}' FROM rowlock_job"
+Lose = Callable[[bytes], AbstractContextManager[None]]
+
+
+def place(database: Database, app_factory: Callable[..., App], jobs: str, rows: str) -> App:
+    """Create Rowlock's tables on the coordinator or on a node, and `shop.ledger` as one of `LEDGERS`."""
+    url = database.parsed
+    if jobs == "coordinator":
+        citus.use_public(url)
+    app = app_factory()
+    create = "CREATE SCHEMA shop", "CREATE TABLE shop.ledger (note text)"
+    citus.run(url, "SET citus.enable_schema_based_sharding = off", *create, LEDGERS[rows])
+    if jobs == "coordinator":
+        citus.run(url, MANAGE_META)
+    return app
+
+
+def notes(database: Database) -> list[str]:
+    return sorted(row.note for row in citus.run(database.parsed, "SELECT note FROM shop.ledger"))
+
+
+@pytest.fixture
+def losing_answer(database: Database) -> Iterator[Lose]:
+    """In `with losing_answer(text)`, a node commits the next transaction with this text, but its answer is lost."""
+    url = database.parsed
+
+    @contextmanager
+    def lose(text: bytes) -> Generator[None]:
+        for proxy in proxies:
+            proxy.after(text, "reset", commit=True)
+        yield
+        assert any(proxy.cut.is_set for proxy in proxies)
+
+    with ExitStack() as stack:
+        nodes = citus.run(url, "SELECT nodeid, nodename, nodeport FROM pg_dist_node WHERE groupid > 0")
+        proxies = [stack.enter_context(Proxy(url.set(host=node.nodename, port=node.nodeport))) for node in nodes]
+        stack.callback(citus.run, url, "DELETE FROM pg_dist_poolinfo")
+        for node, proxy in zip(nodes, proxies, strict=True):
+            citus.run(url, f"INSERT INTO pg_dist_poolinfo VALUES ({node.nodeid}, 'host=127.0.0.1 port={proxy.port}')")
+        yield lose
+
+
+# contract: V5, E2
+@CLUSTER
+@PLACES
+@pytest.mark.new_database
+def test_an_enqueue_commits_with_its_rows_although_a_nodes_answer_is_lost(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, losing_answer: Lose, jobs: str, rows: str
+) -> None:
+    app = place(database, app_factory, jobs, rows)
+    ship = app.job(name="ship", max_attempts=1, timeout=30)(nothing)
+    engine.dispose()  # its sessions may have the old search_path
+    for note in ("first", "second"):  # the second transaction finds its connection checked
+        with losing_answer(note.encode()), suppress(sa.exc.DBAPIError), engine.begin() as conn:
+            with conn.begin_nested() as savepoint:  # Rowlock prepares a transaction only once, here
+                ship.using(conn).enqueue()
+                savepoint.rollback()
+            ship.using(conn).enqueue()
+            conn.exec_driver_sql(BOOK.format(note))
+    assert (notes(database), len(app.jobs.list().items)) == (["first", "second"], 2)
+
+
+# contract: V5, L8
+@CLUSTER
+@PLACES
+@pytest.mark.new_database
+@pytest.mark.parametrize("form", ["job", *FORMS])
+async def test_a_handler_writes_once_although_a_nodes_answer_is_lost(
+    app_factory: Callable[..., App], database: Database, losing_answer: Lose, jobs: str, rows: str, form: str
+) -> None:
+    place(database, app_factory, jobs, rows)
+    live = Live(app_factory, database)
+
+    def charge(body: str, ctx: Context) -> None:
+        ctx.connection.exec_driver_sql(BOOK.format("charged"))
+
+    if form == "job":
+        job = live.jobs.job(max_attempts=3, timeout=30, transactional=True)(charge)
+        is_done = partial(live.ended, job.enqueue("order"))
+    else:
+        mail = Queue(live, form)
+        mail.subscribe(timeout=30, transactional=True)(charge)
+        mail.add("order")
+        is_done = mail.until_empty
+    with losing_answer(b"charged"):
+        async with live.worker():
+            await is_done()
+    assert notes(database) == ["charged"]
 
 
 # contract: V5, L8
 @CLUSTER
 @pytest.mark.new_database
-@pytest.mark.parametrize("node", [1, 2])  # the jobs are on one of them
-def test_a_job_commits_with_its_rows_although_a_nodes_answer_is_lost(
-    app_factory: Callable[..., App], database: Database, engine: sa.Engine, node: int
+@pytest.mark.parametrize(("jobs", "rows"), [("coordinator", "sharded"), ("node", "plain")])
+def test_a_django_task_commits_with_its_rows_although_a_nodes_answer_is_lost(
+    app_factory: Callable[..., App], database: Database, losing_answer: Lose, tmp_path: Path, jobs: str, rows: str
 ) -> None:
-    app, url, address = app_factory(), database.parsed, citus.nodes(database.parsed)[node]
-    [[customer]] = citus.run(
-        url,
-        "CREATE TABLE public.ledger (customer int, note text)",
-        "SELECT create_distributed_table('public.ledger', 'customer', shard_count := 2)",
-        "SELECT min(n) FROM generate_series(1, 20) n JOIN pg_dist_shard_placement"
-        f" ON shardid = get_shard_id_for_distribution_column('public.ledger', n) AND nodeport = {address.port}",
-    )
+    app = place(database, app_factory, jobs, rows)
+    site = Site(tmp_path, database.url, settings="USE_TZ = False")
+    with (site.folder / "shop/tasks.py").open("a") as tasks:
+        tasks.write(f"""
+from django.db import connection
+@task(transactional=True, max_attempts=3, timeout=30)
+def charge():
+    cursor = connection.cursor()
+    cursor.execute("SELECT current_setting('timezone') FROM rowlock_job")
+    cursor.execute({BOOK!r}.format("charged in " + cursor.fetchone()[0]))
+""")
+    with losing_answer(b"ordered"):
+        site.run(
+            f"with transaction.atomic(): tasks.charge.enqueue(); connection.cursor().execute({BOOK!r}.format('ordered'))"
+        )
+    with losing_answer(b"charged"):
+        site.manage("rowlock", "run", "--burst")
+    assert notes(database) == ["charged in Asia/Tokyo", "ordered"]
+    assert [job.state for job in app.jobs.list().items] == ["succeeded"]
 
-    @app.job(max_attempts=3, timeout=30, transactional=True)
-    def charge(ctx: Context) -> None:
-        ctx.connection.exec_driver_sql(f"INSERT INTO public.ledger VALUES ({customer}, 'charged')")
 
-    with Proxy(address) as proxy:
-        through = f"SELECT nodeid, 'host=127.0.0.1 port={proxy.port}' FROM pg_dist_node WHERE nodeport = {address.port}"
-        citus.run(url, f"INSERT INTO pg_dist_poolinfo {through}")
-        try:
-            proxy.after(b"'ordered'", "reset", commit=True)
-            with suppress(sa.exc.DBAPIError), engine.begin() as conn:
-                id_ = charge.using(conn).enqueue().id
-                conn.exec_driver_sql(f"INSERT INTO public.ledger VALUES ({customer}, 'ordered')")
-            assert proxy.cut.is_set
-            proxy.after(b"'charged'", "reset", commit=True)
-            with app.worker_thread():
-                charge.wait_result(id_, timeout=BOUND)
-            assert proxy.cut.is_set
-            assert sorted(citus.run(url, "SELECT note FROM public.ledger")) == [("charged",), ("ordered",)]
-        finally:
-            citus.run(url, "DELETE FROM pg_dist_poolinfo", "DROP TABLE public.ledger")
+# contract: V5
+@CLUSTER
+@pytest.mark.new_database
+@pytest.mark.parametrize("destination", ["dead letters", "archive"])
+def test_a_row_reaches_a_plain_table_although_a_nodes_answer_is_lost(
+    app_factory: Callable[..., App], database: Database, losing_answer: Lose, destination: str
+) -> None:
+    live = Live(app_factory, database)
+    mail = Queue(live, "lease", "attempt", extra=[sa.Column("created_at", sa.DateTime(timezone=True))])
+    old_mail = mail.make(mail.table.to_metadata(mail.metadata, schema="public", name="old_mail"))
+    [id_] = mail.add("hello", attempt=1, created_at=datetime(2020, 1, 1, tzinfo=UTC))
+
+    def send(body: str) -> Dead:
+        cut.enter_context(losing_answer(b"DELETE FROM main.mail"))  # the start has tried this statement, too
+        return Dead("undeliverable")
+
+    with ExitStack() as cut:
+        if destination == "archive":
+            live.app.lifecycle(mail.table, Lifecycle("audit", archive=Archive(old_mail, after="1d")))
+            cut.enter_context(losing_answer(b"DELETE FROM main.mail"))
+        else:
+            mail.subscribe(max_attempts=1, dead_letter=old_mail)(send)
+        live.app.run_burst()
+    assert (mail.rows(), [row.id for row in mail.rows(old_mail)]) == ([], [id_])
 
 
 class Shifted(sa.TypeDecorator[datetime]):

@@ -39,9 +39,10 @@ class _CachedCheck(NamedTuple):
 def is_same_installation(conn: Connection, db: Database) -> bool:
     """Return whether the connection's installation id matches the cached `db.installation`.
 
-    Raises WrongDatabase for another kind of database.
+    It also prepares the caller's transaction for Rowlock's writes. Raises WrongDatabase for another kind of database.
     """
     if conn.info.get(TRUSTED) is db:
+        db.dialect.connector.share_transaction(conn, db)
         return True
     if not _same_kind(conn, db):  # our dialect's SQL wouldn't run there
         raise _wrong_database_error(conn, db)
@@ -103,6 +104,7 @@ def _installation(conn: Connection, db: Database) -> str:
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
         return seen.installation
+    db.dialect.connector.share_transaction(conn, db)
     tables_id = db.dialect.enqueue.tables_id(conn, db)
     installation = seen.installation if seen and seen.tables_id == tables_id else migrations.verify(conn, db)
     transaction = conn.get_transaction()
