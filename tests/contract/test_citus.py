@@ -387,9 +387,11 @@ def charge():
     cursor.execute({BOOK!r}.format("charged in " + cursor.fetchone()[0]))
 """)
     with losing_answer(b"ordered"):
-        site.run(
-            f"with transaction.atomic(): tasks.charge.enqueue(); connection.cursor().execute({BOOK!r}.format('ordered'))"
-        )
+        site.run(f"""
+            with transaction.atomic():
+                tasks.charge.enqueue()
+                connection.cursor().execute({BOOK.format("ordered")!r})
+        """)
     with losing_answer(b"charged"):
         site.manage("rowlock", "run", "--burst")
     assert notes(database) == ["charged in Asia/Tokyo", "ordered"]
