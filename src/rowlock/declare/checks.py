@@ -7,7 +7,7 @@ from typing import Any
 
 from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
-from rowlock.declare.source_check import users_modules
+from rowlock.declare.source_check import user_modules
 from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.helpers.source_location import Site
 from rowlock.model.helpers.validation import pluralize
@@ -20,38 +20,38 @@ from rowlock.worker.setup.findings import Finding, handler_problems, not_configu
 from rowlock.worker.setup.lease_length import given_lease, is_strict
 
 
-def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
+def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
     """Return the problems that prevent a start. `site` is where the App is created. `queues` is None for all."""
-    found = [Finding(site.file, site.line, "queue", message) for message in _of_queues(app)]
+    findings = [Finding(site.file, site.line, "queue", message) for message in _queue_problems(app)]
     try:
         databases = app.databases
     except RowlockError as exc:  # a secret is missing, or a URL is invalid
-        return [*found, Finding(site.file, site.line, "settings", str(exc))]
-    found += [Finding(site.file, site.line, code, message) for code, message in _of_databases(databases)]
-    found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
+        return [*findings, Finding(site.file, site.line, "settings", str(exc))]
+    findings += [Finding(site.file, site.line, code, message) for code, message in _database_problems(databases)]
+    findings += [Finding(site.file, site.line, "pool", message) for message in _pool_problems(app, databases, queues)]
     jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # skip aliases
     for job in jobs:
         site = job._definition.site
-        found += [Finding(site.file, site.line, *what) for what in _of_job(app, job, databases)]
-    return found + [finding for feature in features_of(app) for finding in feature.check(app)]
+        findings += [Finding(site.file, site.line, *problem) for problem in _job_problems(app, job, databases)]
+    return findings + [finding for feature in features_of(app) for finding in feature.check(app)]
 
 
-def not_included(groups: list[JobGroup]) -> list[Finding]:
-    """Return the groups that have jobs but that no application has included."""
+def unincluded_group_findings(groups: list[JobGroup]) -> list[Finding]:
+    """Return a finding for each group that has jobs or subscriptions, but that no application has included."""
     return [
         Finding(
             group._site.file,
             group._site.line,
             "not-included",
-            f"a JobGroup with {_many(group)} isn't included in any application. Add its module to App(include=[…]), "
-            "or call app.include(…).",
+            f"a JobGroup with {_describe_members(group)} isn't included in any application. Add its module to "
+            "App(include=[…]), or call app.include(…).",
         )
         for group in groups
         if (group.jobs or group.subscriptions) and group.app is None
     ]
 
 
-def ignored() -> list[Finding]:
+def shadowed_module_findings() -> list[Finding]:
     """Return findings for user modules that are shadowed by a module of the same name. Their jobs aren't loaded."""
     return [
         Finding(
@@ -60,25 +60,25 @@ def ignored() -> list[Finding]:
             "ignored",
             f"Python ignores {shadowed.name} and imports {module.__file__} instead. Merge them, or rename one.",
         )
-        for module in users_modules()
+        for module in user_modules()
         if (shadowed := shadowed_path(module))
     ]
 
 
-def _many(group: JobGroup) -> str:
+def _describe_members(group: JobGroup) -> str:
     counts = {"job": len(group.jobs), "subscription": len(group.subscriptions)}
-    return " and ".join(pluralize(count, what) for what, count in counts.items() if count)
+    return " and ".join(pluralize(count, noun) for noun, count in counts.items() if count)
 
 
-def refuse(found: list[Finding]) -> None:
+def refuse_start(findings: list[Finding]) -> None:
     """Raise StartRefused with all findings, if there are any."""
-    if len(found) == 1:
-        raise StartRefused(found[0].message)
-    if found:
-        raise StartRefused("\n".join([f"{len(found)} problems:", *(f"- {each.message}" for each in found)]))
+    if len(findings) == 1:
+        raise StartRefused(findings[0].message)
+    if findings:
+        raise StartRefused("\n".join([f"{len(findings)} problems:", *(f"- {each.message}" for each in findings)]))
 
 
-def _of_queues(app: AppView) -> Iterator[str]:
+def _queue_problems(app: AppView) -> Iterator[str]:
     for name, workers in app.declared_queues.items():
         if workers is not None and name in app.settings.job.queues:
             yield (
@@ -87,10 +87,10 @@ def _of_queues(app: AppView) -> Iterator[str]:
             )
 
 
-def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
+def _job_problems(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
     """Yield the reasons why a handler could never start. Without this check, its jobs would be retried forever."""
-    if why := job._definition.wrong_limit(job.limit, app._declared_limits):
-        yield "limit", why
+    if problem := job._definition.wrong_limit(job.limit, app._declared_limits):
+        yield "limit", problem
     db = databases.get(job.database)
     if db is None:
         yield "database", not_configured(job._definition.where, job.database, databases)
@@ -99,13 +99,13 @@ def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database])
         yield from handler_problems(job, given_lease(job, app.settings), db, strict=is_strict(job, app.settings))
 
 
-def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
-    """Find missing drivers, and two names with the same URL and schema. Other duplicates are found at start."""
-    seen: dict[object, str] = {}
+def _database_problems(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
+    """Yield missing drivers, and two names with the same URL and schema. A worker finds other duplicates at startup."""
+    first_names: dict[object, str] = {}
     for name, db in databases.items():
         url = db.url
-        if db.tenant is None and (why := db.driver_problem()):
-            yield "driver", why
+        if db.tenant is None and (problem := db.driver_problem()):
+            yield "driver", problem
         if url.database in (None, "", ":memory:"):  # this URL doesn't identify a database
             continue
         identity = (
@@ -116,15 +116,15 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
             db.schema,
             tuple(sorted(url.query.items())),
         )
-        first = seen.setdefault(identity, name)
-        if first != name:
+        first_name = first_names.setdefault(identity, name)
+        if first_name != name:
             yield (
                 "database",
-                f"databases {first!r} and {name!r} have the same URL. Use one name for each database.",
+                f"databases {first_name!r} and {name!r} have the same URL. Use one name for each database.",
             )
 
 
-def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collection[str] | None) -> Iterator[str]:
+def _pool_problems(app: AppView, databases: Mapping[str, Database], queues: Collection[str] | None) -> Iterator[str]:
     try:
         needs = needs_of(app, queues)
     except StartRefused as exc:

@@ -18,18 +18,18 @@ _ADVICE = {
 
 
 def strict_findings(app: AppView) -> Iterator[Finding]:
-    """Yield untyped parameters, unions other than optional, and what the features find."""
+    """Yield a finding for each untyped parameter and each union other than `X | None`, and the features' findings."""
     for job in dict.fromkeys(app.declared_jobs.values()):
-        yield from _of_job(app, job)
+        yield from _job_findings(app, job)
 
 
 def refuse_loose_types(app: AppView, job: Job[Any, Any]) -> None:
     """Raise `DeclarationError` if `rowlock check --strict` would report the job."""
-    if found := [finding.message for finding in _of_job(app, job)]:
-        raise DeclarationError(f"{job._definition.site}: strict mode refuses {' Also, '.join(found)}")
+    if messages := [finding.message for finding in _job_findings(app, job)]:
+        raise DeclarationError(f"{job._definition.site}: strict mode refuses {' Also, '.join(messages)}")
 
 
-def _of_job(app: AppView, job: Job[Any, Any]) -> Iterator[Finding]:
+def _job_findings(app: AppView, job: Job[Any, Any]) -> Iterator[Finding]:
     if not job._definition.can_be_typed:
         return
     for code, path in job._definition.parameters.loosely_typed:
