@@ -120,7 +120,7 @@ def _work(url: str, sweeps: bool) -> None:
         async with application(url).worker():
             await asyncio.Event().wait()
 
-    sweeper.FIRST_S = 0.01 if sweeps else 3_600
+    sweeper.FIRST_PAUSE_S = 0.01 if sweeps else 3_600
     asyncio.run(serve())
 
 

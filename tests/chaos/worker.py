@@ -56,7 +56,7 @@ if __name__ == "__main__":
     os.environ["CHAOS_WORKER"] = str(os.getpid())  # handler processes inherit it
     armed = Aims(Path(os.environ["CHAOS_POINTS"]), Path(os.environ["CHAOS_STATEMENTS"]))
     threading.Thread(target=follow, args=[Path(os.environ["CHAOS_SKEW"]), armed], daemon=True).start()
-    patch.multiple(sweeper, FIRST_S=1.0, EVERY=timedelta(seconds=3), LONGEST_PAUSE_S=3.0).start()
+    patch.multiple(sweeper, FIRST_PAUSE_S=1.0, SWEEP_INTERVAL=timedelta(seconds=3), LONGEST_PAUSE_S=3.0).start()
     patch.object(bookmarks, "MIN_DEAD_ENTRIES", 100).start()  # a short run has few jobs between two crashes
     log_claims_from_bookmarks(EffectsLog(Path(Config.current().folder)))
     sys.argv = ["rowlock", "--debug", "run", "chaos.workload:from_environment()", *sys.argv[1:]]

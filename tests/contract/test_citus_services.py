@@ -61,7 +61,7 @@ async def test_each_service_runs(
     app_factory: Callable[..., App], database: Database, idle: set[type], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: V5
-    monkeypatch.setattr(sweeper, "FIRST_S", 0)
+    monkeypatch.setattr(sweeper, "FIRST_PAUSE_S", 0)
     live = Live(app_factory, database).check_leases_often()
     usual = {"max_attempts": 2, "timeout": 60}
 

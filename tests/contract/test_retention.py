@@ -176,8 +176,8 @@ def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGro
 def test_no_row_is_left_at_the_edge_of_a_page_or_a_batch(case: TestApp, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: N3
     monkeypatch.setattr(sweep, "find_due", partial(sql.find_due, limit=4))
-    monkeypatch.setattr(pace, "MIN_CHUNK", 3)
-    monkeypatch.setattr(sweep.Pace, "next_chunk", lambda *_: 3)
+    monkeypatch.setattr(pace, "MIN_CHUNK_ROWS", 3)
+    monkeypatch.setattr(sweep.Pace, "next_chunk_rows", lambda *_: 3)
     for days in (8, 9, 9, 9, 9, 9, 9, 10, 8, 8):
         add(case, "succeeded", age=days * DAY, ended=DAY)
     keep = add(case, "succeeded", age=9 * DAY, ended=timedelta(0))

@@ -22,7 +22,7 @@ QUICK_SWEEPS = """
 from rowlock.features.retention import sweeper
 from rowlock.features.retention import sweep_lease
 
-sweeper.FIRST_S, sweeper.LONGEST_PAUSE_S, sweeper.EVERY = 0.1, 0.3, timedelta(seconds=0.3)
+sweeper.FIRST_PAUSE_S, sweeper.LONGEST_PAUSE_S, sweeper.SWEEP_INTERVAL = 0.1, 0.3, timedelta(seconds=0.3)
 sweep_lease.LEASE = timedelta(seconds=1)
 """
 SOURCE = """

@@ -20,7 +20,7 @@ from rowlock.features.retention import sweep_lease
 @jobs.job(name="work", max_attempts=3, timeout=30)
 async def work(ctx: Context) -> None:
     note("ran", ctx)
-""" + only_in_workers("sweeper.FIRST_S, sweep_lease.LEASE = 0.1, timedelta(seconds=2)")
+""" + only_in_workers("sweeper.FIRST_PAUSE_S, sweep_lease.LEASE = 0.1, timedelta(seconds=2)")
 
 
 @mostly_slow("mariadb")

@@ -24,7 +24,7 @@ EVERY = timedelta(hours=1)
 
 
 def subject(db: Store) -> SweptTable:
-    found = Lifecycles({}, lambda: ["default"]).subjects(db, {}, [])
+    found = Lifecycles({}, lambda: ["default"]).swept_tables(db, {}, [])
     return next(each for each in found if each.name == "rowlock_job")
 
 

@@ -43,7 +43,7 @@ with connection.cursor() as cursor:
     for minutes in (50, 70):
         seen = connection.ops.adapt_datetimefield_value(timezone.now() - timedelta(minutes=minutes))
         cursor.execute("INSERT INTO login VALUES (%s, %s)", [minutes, seen])
-sweeper.FIRST_S = 0
+sweeper.FIRST_PAUSE_S = 0
 with app.worker_thread():
     wait_until(lambda: 70 not in read(login.c.id))
     done_at = wait_until(lambda: read(mail.c.done_at)[0])

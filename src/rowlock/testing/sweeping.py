@@ -22,7 +22,7 @@ async def sweep(app: CaseAppView) -> SweepReport:
     events = Events(app._hooks)
     for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), LoopHeartbeat("sweeper"))
-        sweeper = Sweeper(app, db, health, events, blocking=_run_inline, token=OWNER, paced=False)
+        sweeper = Sweeper(app, db, health, events, run_blocking=_run_inline, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a test

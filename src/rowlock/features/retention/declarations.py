@@ -63,7 +63,7 @@ class RetentionDeclarations:
         Raises:
             DeclarationError: An argument is invalid, or a shorter retention is already declared.
         """
-        self._lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
+        self._lifecycles.declare_floor(table, at_least, who=who, why=why, remedy=remedy)
 
     def retention_guard(self, table: Any) -> Callable[[G], G]:
         """Call a function before rows of a declared table are deleted: `@app.retention_guard(Message)`.
@@ -90,7 +90,7 @@ class RetentionDeclarations:
                 raise DeclarationError(
                     f"app.retention_guard: {short_repr(guard)} is not a sync function. Pass a plain `def`."
                 )
-            self._lifecycles.guard(table, guard)
+            self._lifecycles.add_guard(table, guard)
             return guard
 
         return declare

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from rowlock.features.retention.plan import plan
+from rowlock.features.retention.plan import plan_tables
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
-from rowlock.features.retention.sweep_lease import EVERY
+from rowlock.features.retention.sweep_lease import SWEEP_INTERVAL
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick_all
@@ -27,20 +27,20 @@ class RetentionView:
                 tables that keep rows or that a cascade reaches.
             database: The name of a configured database, by default all, or the schema of `app.in_schema`.
         """
-        found: list[RetentionPlan] = []
+        plans: list[RetentionPlan] = []
         for db in pick_all(self._app.databases, database):
-            found += plan(db, self._app.databases, self._subjects(db), EVERY, dry_run=dry_run)
-        return found
+            plans += plan_tables(db, self._app.databases, self._tables_with_floors(db), SWEEP_INTERVAL, dry_run=dry_run)
+        return plans
 
     def violations(self) -> list[str]:
         """Return a message for each override in the settings that is rejected."""
-        found = lifecycles_of(self._app).unknown_overrides(self._app.settings.retention.overrides)
+        violations = lifecycles_of(self._app).unknown_overrides(self._app.settings.retention.overrides)
         for db in self._app.databases.values():
-            found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]
-        return list(dict.fromkeys(found))
+            violations += [each.violation for each, _ in self._tables_with_floors(db) if each.violation is not None]
+        return list(dict.fromkeys(violations))
 
-    def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
+    def _tables_with_floors(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
         app = self._app
         lifecycles = lifecycles_of(self._app)
-        subjects = lifecycles.subjects(db, app.settings.retention.overrides, consumed_tables(app))
-        return [(subject, lifecycles.highest(subject.name)) for subject in subjects]
+        tables = lifecycles.swept_tables(db, app.settings.retention.overrides, consumed_tables(app))
+        return [(table, lifecycles.highest_floor(table.name)) for table in tables]

@@ -8,9 +8,9 @@ from datetime import datetime, timedelta
 CREATED_AT = "created_at"
 """The column from which a retention counts the age of rows."""
 
-FINISHED_FOR = timedelta(days=7)
+JOB_RETENTION = timedelta(days=7)
 """Rowlock keeps succeeded and cancelled records at least this long after their creation."""
-FINISHED_SINCE = timedelta(hours=1)
+MIN_RETENTION_AFTER_END = timedelta(hours=1)
 """The minimum time that succeeded and cancelled jobs are kept after they end."""
 
 

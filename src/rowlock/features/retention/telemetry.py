@@ -14,19 +14,19 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.telemetry import TELEMETRY, holder
 
 
-def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[str]:
+def leftover_row_warnings(conn: Connection, db: Database, database_names: Iterable[str]) -> list[str]:
     """Return a warning for each table that moved to the telemetry database but still has rows in `db`."""
-    if holder(names, db.name) == db.name:
+    if holder(database_names, db.name) == db.name:
         return []
-    found: list[str] = []
+    warnings: list[str] = []
     for name, lifecycle in own_tables(db.features).items():
         table = schema.metadata.tables.get(name)
         if table is None or lifecycle.kind not in TELEMETRY_CLASSES:
             continue
         count = conn.execute(select(func.count()).select_from(table)).scalar_one()
         if count:
-            found.append(
+            warnings.append(
                 f"Table {name} of database {db.name!r} still has {pluralize(count, 'row')} from before it moved to "
                 f"database {TELEMETRY!r}. Rowlock deletes such rows when they expire."
             )
-    return found
+    return warnings
