@@ -20,7 +20,7 @@ from rowlock.features.schedules import sql as cursors
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.testing import TestApp, fault
-from rowlock.testing.routing import OpenCase, other_parts
+from rowlock.testing.routing import OpenCase, override_parts
 from rowlock.types import ScheduleState
 from rowlock.worker.process import startup
 from support import schedulers
@@ -94,7 +94,7 @@ def office(engine: sa.Engine) -> Iterator[Office]:
 def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Office:
     """Another program on the same database, as it is, at the same time."""
     made = Office(office.engine, now=office.case.now)
-    made.case._open = OpenCase(made.app, {"default": office.db})
+    made.case._open_case = OpenCase(made.app, {"default": office.db})
     for cron, name, options in jobs:
         made.schedule(cron, name, **options)
     return made
@@ -102,7 +102,7 @@ def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Of
 
 async def starts(office: Office) -> None:
     """What a start looks at, on the case's database."""
-    with other_parts(office.app, {"default": office.db}, office.app.settings):
+    with override_parts(office.app, {"default": office.db}, office.app.settings):
         await startup._check_database(office.app, office.db, startup.planned(office.app))
 
 
@@ -355,7 +355,7 @@ def test_a_schedule_is_removed_for_a_week_and_added_again(office: Office) -> Non
     office.case.advance(timedelta(days=7))
     without.case.schedules.forget("tick")
     again = another(office, ("0 */6 * * *", "tick", {}))
-    again.case._began = again.case.now
+    again.case._began_at = again.case.now
     assert asyncio.run(again.case.adrain()) == 0  # forgotten: a first sight again
     assert again.cursor().cursor_at.replace(second=0) == office.case.now.replace(second=0)
 

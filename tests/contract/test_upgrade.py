@@ -48,7 +48,7 @@ def test_waiting_work_survives_an_upgrade(
         store.run(migrations.migrate, allow_breaking=True)
         assert store.run(migrations.check) == [], ADVICE
 
-    monkeypatch.setattr("rowlock.testing.databases._empty", lambda *_: None)  # keep the rows
+    monkeypatch.setattr("rowlock.testing.databases._delete_all_rows", lambda *_: None)  # keep the rows
     program.effects.clear()
     with TestApp(program.app, engine=engine, now=program.STORED_AT) as t:
         assert not program.note.using(key="due").enqueue("duplicate").created

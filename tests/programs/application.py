@@ -22,7 +22,7 @@ class PlannedError(Exception):
 
 
 class _Kit(TestApp):
-    def _record(self, *_: object) -> None:
+    def _read_failed_record(self, *_: object) -> None:
         """Don't read the failed jobs after a drain. That raises `NotFound` if the operator has purged one meanwhile."""
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from rowlock import App
 from rowlock.testing import servers
-from rowlock.testing.plugin import load
+from rowlock.testing.plugin import load_app
 from support.databases import Database
 from support.servers import NAMED
 from support.zygote import run_python
@@ -143,10 +143,10 @@ def test_an_application_that_is_not_found_is_reported(
     # contract: X1, Z1
     (tmp_path / "kit_newsroom.py").write_text(textwrap.dedent(NEWSROOM))
     monkeypatch.syspath_prepend(tmp_path)
-    assert isinstance(load("kit_newsroom"), App)
-    assert isinstance(load("kit_newsroom:app"), App)
+    assert isinstance(load_app("kit_newsroom"), App)
+    assert isinstance(load_app("kit_newsroom:app"), App)
     with pytest.raises(pytest.UsageError, match=says) as failure:
-        load(named)
+        load_app(named)
     assert f"rowlock_app = {named!r}" in str(failure.value)
 
 
@@ -222,6 +222,6 @@ def test_a_server_gives_each_test_app_a_database_of_its_own(project: Project, da
 @pytest.mark.databases("mariadb", reason="X5: it listens where MySQL would")
 def test_a_local_mariadb_is_not_taken_for_mysql(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: X5
-    monkeypatch.setattr(servers, "_local", lambda kind: [database.parsed.set(drivername=kind)])
-    assert servers._find.__wrapped__("mariadb", None) == database.parsed
-    assert "it is a MariaDB server" in str(servers._find.__wrapped__("mysql", None))
+    monkeypatch.setattr(servers, "_local_urls", lambda kind: [database.parsed.set(drivername=kind)])
+    assert servers._find_server.__wrapped__("mariadb", None) == database.parsed
+    assert "it is a MariaDB server" in str(servers._find_server.__wrapped__("mysql", None))

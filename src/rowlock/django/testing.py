@@ -81,7 +81,7 @@ def advance(delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetim
     if db.frozen_at is not None:
         raise KitError("advance() can't be called in a task. Call it in the test, between two drains.")
     now = db.now()
-    db.advance(FrozenClock(now).target(delta, parts) - now)
+    db.advance(FrozenClock(now).time_after(delta, parts) - now)
     return db.now()
 
 

@@ -10,7 +10,7 @@ from rowlock.errors import ArgumentError
 from rowlock.model.helpers.durations import Duration
 from rowlock.model.helpers.validation import check_span
 
-LONGEST = timedelta(days=36_525)
+MAX_STEP = timedelta(days=36_525)
 """The maximum that one call can advance the clock: 100 years."""
 
 
@@ -34,22 +34,22 @@ class FrozenClock:
 
     def __init__(self, now: datetime | Callable[[], datetime] | None = None) -> None:
         start = datetime.now(UTC) if now is None else now
-        self._read = start if callable(start) else lambda: start
+        self._read_base_time = start if callable(start) else lambda: start
         self._ahead = timedelta(0)
 
     def now(self) -> datetime:
         """Return the time in UTC. Raises `ArgumentError` if `now` isn't an aware datetime, or doesn't return one."""
-        return self.followed() + self._ahead
+        return self.base_time() + self._ahead
 
-    def followed(self) -> datetime:
+    def base_time(self) -> datetime:
         """Return the time that the clock would show if it had never been moved."""
-        return _aware(self._read())
+        return _check_aware(self._read_base_time())
 
     def set(self, moment: datetime) -> None:
         """Move the clock forward to `moment`, unless it has passed that time."""
         self._ahead += max(moment - self.now(), timedelta(0))
 
-    def target(self, delta: Duration | None, parts: Parts) -> datetime:
+    def time_after(self, delta: Duration | None, parts: Parts) -> datetime:
         """Return the time after a step. Raises `ArgumentError` if it is negative or too long."""
         if (delta is None) == (not parts):
             raise ArgumentError(
@@ -61,7 +61,7 @@ class FrozenClock:
                 timedelta(**parts) if delta is None else delta,
                 what="The duration passed to advance()",
                 low=timedelta(0),
-                high=LONGEST,
+                high=MAX_STEP,
                 error_class=ArgumentError,
             )
         except ArgumentError:
@@ -72,7 +72,7 @@ class FrozenClock:
             ) from None
         except OverflowError:
             raise ArgumentError(
-                f"advance() can move the clock by at most {LONGEST.days} days. Pass a smaller step."
+                f"advance() can move the clock by at most {MAX_STEP.days} days. Pass a smaller step."
             ) from None
         try:
             return self.now() + step
@@ -83,7 +83,7 @@ class FrozenClock:
             ) from None
 
 
-def _aware(now: object) -> datetime:
+def _check_aware(now: object) -> datetime:
     if not isinstance(now, datetime):
         raise ArgumentError(f"`now` must be an aware datetime or return one, not {type(now).__name__}.")
     if now.utcoffset() is None:

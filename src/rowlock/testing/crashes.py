@@ -30,20 +30,20 @@ class Crash(BaseException):
 class Attempt:
     """One run of the handler."""
 
-    def __init__(self, line: Callable[[], int | None]) -> None:
-        self._line = line
-        self.dead = False
+    def __init__(self, current_line: Callable[[], int | None]) -> None:
+        self._current_line = current_line
+        self.is_dead = False
         self.connections: set[Connection] = set()
         """The sync connections that the handler has used, except a transactional job's own connection."""
 
     def follow(self, coroutine: Any) -> None:
         """Read the current line from an async handler's coroutine, which isn't on the stack while it is suspended."""
-        self._line = lambda: coroutine.cr_frame and coroutine.cr_frame.f_lineno
+        self._current_line = lambda: coroutine.cr_frame and coroutine.cr_frame.f_lineno
 
     def crash(self) -> int | None:
         """Mark the handler as dead, and return its current line."""
-        self.dead = True
-        return self._line()
+        self.is_dead = True
+        return self._current_line()
 
 
 _attempt: ContextVar[Attempt | None] = ContextVar("rowlock_crashes", default=None)
@@ -56,8 +56,9 @@ class Crashes:
         self._handler = job.handler
         self._name = job.name
         self._file = PurePath(job._definition.site.file).name
-        self._at = at
-        self.passed = 0
+        self._crash_at = at
+        self.points_reached = 0
+        """The number of crash points that the handler has reached."""
         self.where = ""
         """Where the handler died."""
 
@@ -66,10 +67,10 @@ class Crashes:
         return self._run_async if inspect.iscoroutinefunction(self._handler) else self._handler
 
     async def _run_async(self, /, *args: Any, **kwargs: Any) -> Any:
-        handling = self._handler(*args, **kwargs)
+        coroutine = self._handler(*args, **kwargs)
         if (attempt := _attempt.get()) is not None:
-            attempt.follow(handling)
-        return await self._steps(handling)
+            attempt.follow(coroutine)
+        return await self._await_with_crash_points(coroutine)
 
     @contextmanager
     def middleware(self, ctx: Context) -> Generator[None]:
@@ -82,9 +83,9 @@ class Crashes:
         token = _attempt.set(attempt)
         try:
             yield
-            self._pass("at the end of the handler")
+            self._reach_crash_point("at the end of the handler")
         except BaseException:
-            if attempt.dead:
+            if attempt.is_dead:
                 for conn in attempt.connections:
                     _roll_back(conn)
                 raise Retry from None  # like a real crash: spends an attempt, and calls no failure hook
@@ -93,9 +94,9 @@ class Crashes:
             _attempt.reset(token)
 
     @types.coroutine
-    def _steps(self, handling: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+    def _await_with_crash_points(self, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
         """Await the handler, with a crash point after each suspension, before the handler gets the result."""
-        step: Callable[[Any], Any] = handling.send
+        step: Callable[[Any], Any] = coroutine.send
         value: Any = None
         while True:
             try:
@@ -104,51 +105,51 @@ class Crashes:
                 return end.value
             try:
                 value = yield waits_for
-                step = handling.send
-                self._pass("after an await", again=False)
+                step = coroutine.send
+                self._reach_crash_point("after an await", raise_if_dead=False)
             except BaseException as error:  # noqa: BLE001 - forward cancellations, too
-                step = handling.throw
+                step = coroutine.throw
                 value = error
 
-    def _pass(self, what: str, *, again: bool = True) -> None:
-        """Raise `Crash` if this is the chosen crash point. With `again`, also raise after an earlier crash."""
+    def _reach_crash_point(self, description: str, *, raise_if_dead: bool = True) -> None:
+        """Raise `Crash` if this is the chosen crash point. With `raise_if_dead`, also raise after an earlier crash."""
         attempt = _attempt.get()
         if attempt is None:  # the statement doesn't come from the handler under test
             return
-        if not attempt.dead:
-            self.passed += 1
-            if self.passed == self._at:
-                again = True
+        if not attempt.is_dead:
+            self.points_reached += 1
+            if self.points_reached == self._crash_at:
+                raise_if_dead = True
                 line = attempt.crash()
-                self.where = what if line is None else f"{what} ({self._file}:{line})"
-        if attempt.dead and again:
+                self.where = description if line is None else f"{description} ({self._file}:{line})"
+        if attempt.is_dead and raise_if_dead:
             raise Crash
 
     @contextmanager
-    def watched(self) -> Generator[None]:
+    def watch_engines(self) -> Generator[None]:
         """Count each statement and each commit of the handler, on every engine."""
 
-        def statement(conn: Connection, _cursor: Any, text: str, *_: Any) -> None:
+        def on_statement(conn: Connection, _cursor: Any, text: str, *_: Any) -> None:
             attempt = _attempt.get()
             own = open_here()
             if attempt is not None and not conn.dialect.is_async and (own is None or own.sync is not conn):
                 attempt.connections.add(conn)
-            self._pass(f"before {' '.join(text.split())[:60]}")
+            self._reach_crash_point(f"before {' '.join(text.split())[:60]}")
 
-        def commit(conn: Connection) -> None:
+        def on_commit(conn: Connection) -> None:
             try:
-                self._pass("before COMMIT")
+                self._reach_crash_point("before COMMIT")
             except Crash:
                 _roll_back(conn)  # SQLAlchemy doesn't roll back after a failed commit
                 raise
 
-        event.listen(Engine, "before_cursor_execute", statement)
-        event.listen(Engine, "commit", commit)
+        event.listen(Engine, "before_cursor_execute", on_statement)
+        event.listen(Engine, "commit", on_commit)
         try:
             yield
         finally:
-            event.remove(Engine, "before_cursor_execute", statement)
-            event.remove(Engine, "commit", commit)
+            event.remove(Engine, "before_cursor_execute", on_statement)
+            event.remove(Engine, "commit", on_commit)
 
 
 def _roll_back(conn: Connection) -> None:

@@ -21,7 +21,7 @@ MARKER = (
     "rowlock(server, *, now, leases, allow_failures): run rowlock_test on a database server (postgresql, mariadb, "
     "mysql) instead of SQLite files. The other arguments go to TestApp."
 )
-_missing = pytest.StashKey[dict[str, str]]()
+_MISSING_SERVERS = pytest.StashKey[dict[str, str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -38,7 +38,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail the test for unchecked handler failures. Raising in fixture teardown would report a pass plus an error."""
     __tracebackhide__ = True
-    if "rowlock.testing.case" not in sys.modules:  # so no fixture is a test case
+    if "rowlock.testing.case" not in sys.modules:  # then no fixture can be a TestApp, so skip the import
         return (yield)
     from rowlock.testing.case import TestApp
 
@@ -56,20 +56,20 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     """List the missing servers in red, so that skipped tests aren't mistaken for passed ones."""
-    for server, why in config.stash.get(_missing, dict[str, str]()).items():
-        terminalreporter.write_line(f"NOT TESTED on {server}: {why}", red=True, bold=True)
+    for server, reason in config.stash.get(_MISSING_SERVERS, dict[str, str]()).items():
+        terminalreporter.write_line(f"NOT TESTED on {server}: {reason}", red=True, bold=True)
 
 
 @pytest.fixture
 def rowlock_app(pytestconfig: pytest.Config) -> App:
     """The application that the setting `rowlock_app` names. Override this fixture to test another one."""
-    named = str(pytestconfig.getini("rowlock_app"))
-    if not named:
+    setting = str(pytestconfig.getini("rowlock_app"))
+    if not setting:
         raise pytest.UsageError(
             'The fixture rowlock_test needs your application. Set rowlock_app = "newsroom.main:app" in pytest\'s '
             "settings, or override the fixture rowlock_app."
         )
-    return load(named)
+    return load_app(setting)
 
 
 @pytest.fixture
@@ -79,40 +79,40 @@ def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[T
 
     marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # untyped in pytest
     options = dict[str, Any]() if marker is None else dict(marker.kwargs)
-    servers_named = () if marker is None else marker.args
-    if len(servers_named) > 1 or set(options) - {"now", "leases", "allow_failures"}:
+    server_kinds = () if marker is None else marker.args
+    if len(server_kinds) > 1 or set(options) - {"now", "leases", "allow_failures"}:
         raise pytest.UsageError(f"@pytest.mark.{MARKER}")
     with ExitStack() as stack:
-        if servers_named:
-            options["engine"] = _engines(request, stack, servers_named[0], rowlock_app)
+        if server_kinds:
+            options["engine"] = _create_engines(request, stack, server_kinds[0], rowlock_app)
         with TestApp(rowlock_app, **options) as case:
             yield case
 
 
-def load(named: str) -> App:
+def load_app(setting: str) -> App:
     """Return the application that `module:name` names. Raises `pytest.UsageError`."""
     from rowlock.app import App
     from rowlock.worker.setup.app_reference import AppReference
 
-    reference = AppReference.parse(named) or AppReference(named)
+    reference = AppReference.parse(setting) or AppReference(setting)
     module = reference.module
-    wrong = f"The pytest setting rowlock_app = {named!r}"
+    prefix = f"The pytest setting rowlock_app = {setting!r}"
     try:
-        found = reference._replace(attribute=reference.attribute or "app").resolve(importlib.import_module(module))
+        app = reference._replace(attribute=reference.attribute or "app").resolve(importlib.import_module(module))
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # the application's own import failed
         raise pytest.UsageError(
-            f'{wrong}: there is no module {error.name!r}. Add its folder to pytest\'s pythonpath, for example ["."].'
+            f'{prefix}: there is no module {error.name!r}. Add its folder to pytest\'s pythonpath, for example ["."].'
         ) from None
     except AttributeError as error:
-        raise pytest.UsageError(f"{wrong}: {error}") from None
-    if not isinstance(found, App):
-        raise pytest.UsageError(f"{wrong} is of type {type(found).__name__}, not a rowlock.App.")
-    return found
+        raise pytest.UsageError(f"{prefix}: {error}") from None
+    if not isinstance(app, App):
+        raise pytest.UsageError(f"{prefix} is of type {type(app).__name__}, not a rowlock.App.")
+    return app
 
 
-def _engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app: App) -> dict[str, Any]:
+def _create_engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app: App) -> dict[str, Any]:
     """Create a temporary database for each configured one. Skip the test if there is no server."""
     from rowlock.testing import routing, servers
 
@@ -123,6 +123,6 @@ def _engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app:
             engines[name] = servers.engine_for(url)
             stack.callback(engines[name].dispose)
     except servers.NoServerError as error:
-        request.config.stash.setdefault(_missing, {})[server] = str(error)
+        request.config.stash.setdefault(_MISSING_SERVERS, {})[server] = str(error)
         pytest.skip(str(error))
     return engines

@@ -32,13 +32,13 @@ class OpenCase:
     databases: Mapping[str, Database]
     owner: object = None
     """The `TestApp` that opened this test case."""
-    if_idle: Callable[[], Drains | None] | None = None
+    owner_if_idle: Callable[[], Drains | None] | None = None
     """Returns the `TestApp`, unless a drain or a worker is running its jobs."""
     loops: list[asyncio.AbstractEventLoop] = field(default_factory=list[asyncio.AbstractEventLoop])
     """The event loops on which `app.lifespan` is open. In production, its worker would run the jobs there."""
 
 
-_entered: ContextVar[tuple[OpenCase, ...]] = ContextVar("rowlock_cases", default=())
+_entered_cases: ContextVar[tuple[OpenCase, ...]] = ContextVar("rowlock_cases", default=())
 _lock = threading.Lock()
 _routers: weakref.WeakKeyDictionary[App, Router] = weakref.WeakKeyDictionary()
 
@@ -47,26 +47,26 @@ class Router(Mapping[str, Database]):
     """A proxy for the current test case's databases. It is installed while the application has an open test case."""
 
     def __init__(self, app: App) -> None:
-        self.open: list[OpenCase] = []
-        self._ending = ExitStack()
-        own = app._parts.databases  # noqa: SLF001 - shared with the test kit
-        self._ending.enter_context(
-            block_real_databases(own, lambda: (db for case in self.open for db in case.databases.values()))
+        self.open_cases: list[OpenCase] = []
+        self._cleanup = ExitStack()
+        real = app._parts.databases  # noqa: SLF001 - shared with the test kit
+        self._cleanup.enter_context(
+            block_real_databases(real, lambda: (db for case in self.open_cases for db in case.databases.values()))
         )
-        self._ending.enter_context(other_parts(app, self, settings_of(app), CaseResults(app, self._idle_case)))
+        self._cleanup.enter_context(override_parts(app, self, settings_of(app), CaseResults(app, self._idle_case)))
 
     def end(self) -> None:
         """Restore the application's settings, databases and workers."""
-        self._ending.close()
+        self._cleanup.close()
 
     @property
     def current(self) -> OpenCase:
         """The test case that receives enqueues in the current context."""
-        return next((case for case in reversed(_entered.get()) if case in self.open), self.open[-1])
+        return next((case for case in reversed(_entered_cases.get()) if case in self.open_cases), self.open_cases[-1])
 
     def _idle_case(self) -> Drains | None:
-        if_idle = self.current.if_idle
-        return None if if_idle is None else if_idle()
+        owner_if_idle = self.current.owner_if_idle
+        return None if owner_if_idle is None else owner_if_idle()
 
     def __getitem__(self, name: str) -> Database:
         return self.current.databases[name]
@@ -79,15 +79,15 @@ class Router(Mapping[str, Database]):
 
 
 @contextmanager
-def other_parts(
+def override_parts(
     app: App, databases: Mapping[str, Database], settings: Settings, results: CaseResults | None = None
 ) -> Generator[None]:
     """Let an application run on other databases and settings, and start no workers, during the block."""
     parts = Parts(
         settings,
         Databases(app._parts.databases.names, lambda: databases),  # noqa: SLF001 - shared with the test kit
-        worker=_refuse,
-        worker_thread=_refuse,
+        worker=_refuse_worker,
+        worker_thread=_refuse_worker,
         lifespan=_lifespan,
     )
     with app._override(parts, results):  # noqa: SLF001 - shared with the test kit
@@ -96,14 +96,14 @@ def other_parts(
 
 @asynccontextmanager
 async def _lifespan(app: App) -> AsyncGenerator[None]:
-    with ExitStack() as ending:
+    with ExitStack() as cleanup:
         if (case := current(app)) is not None:
             case.loops.append(loop := asyncio.get_running_loop())
-            ending.callback(case.loops.remove, loop)
+            cleanup.callback(case.loops.remove, loop)
         yield
 
 
-def _refuse(_app: App, *, queues: Collection[str] | None = None) -> Any:
+def _refuse_worker(_app: App, *, queues: Collection[str] | None = None) -> Any:
     raise KitError(
         "app.worker(), app.worker_thread() and app.run_burst() can't be used with a TestApp. Run the due jobs with "
         "drain() or await adrain(), or start a real worker with t.worker()."
@@ -116,15 +116,15 @@ def names_of(app: App) -> tuple[str, ...]:
 
 
 def settings_of(app: App) -> Settings:
-    """Return the default settings, except for the application's queues, schemas, and job validation and storage."""
-    own = app.settings.job
+    """Return the default settings, but keep the application's queues, schemas, and rules to validate and store jobs."""
+    configured = app.settings.job
     job = JobSettings(
-        queues=dict.fromkeys(own.queues, 1),
+        queues=dict.fromkeys(configured.queues, 1),
         unknown_ms=0,
-        timeout_max_ms=own.timeout_max_ms,
-        payload_max=own.payload_max,
-        errors=own.errors,
-        strict=own.strict,
+        timeout_max_ms=configured.timeout_max_ms,
+        payload_max=configured.payload_max,
+        errors=configured.errors,
+        strict=configured.strict,
     )
     schemas = {
         name: DatabaseSettings(schema=each.schema, schemas=each.schemas)
@@ -140,18 +140,18 @@ def enter(case: OpenCase) -> None:
         router = _routers.get(case.app)
         if router is None:
             router = _routers[case.app] = Router(case.app)
-        router.open.append(case)
+        router.open_cases.append(case)
     make_current(case)
 
 
 def leave(case: OpenCase) -> None:
     """Close a test case."""
     # Avoid `ContextVar.reset`, because a fixture's setup and teardown may run in different contexts.
-    _entered.set(tuple(other for other in _entered.get() if other is not case))
+    _entered_cases.set(tuple(other for other in _entered_cases.get() if other is not case))
     with _lock:
         router = _routers[case.app]
-        router.open.remove(case)
-        if not router.open:
+        router.open_cases.remove(case)
+        if not router.open_cases:
             del _routers[case.app]
             router.end()
 
@@ -164,11 +164,11 @@ def current(app: App) -> OpenCase | None:
 
 def make_current(case: OpenCase) -> None:
     """Route enqueues in the current context to this test case."""
-    _entered.set((*(other for other in _entered.get() if other is not case), case))
+    _entered_cases.set((*(other for other in _entered_cases.get() if other is not case), case))
 
 
 def worker_context() -> Context:
-    """Return a `contextvars.Context` with only the open test cases, as a real worker sees no other test variables."""
+    """Return a `contextvars.Context` with only the open test cases, so that handlers see no other variable."""
     context = Context()
-    context.run(_entered.set, _entered.get())
+    context.run(_entered_cases.set, _entered_cases.get())
     return context

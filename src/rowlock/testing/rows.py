@@ -21,7 +21,9 @@ from rowlock.store.dialects.time_zones import aware
 from rowlock.testing.databases import ConnectionDatabase
 
 
-def with_tables(conn: Connection, db: Database, subscriptions: Sequence[Subscription[Any]]) -> list[Subscription[Any]]:
+def with_existing_tables(
+    conn: Connection, db: Database, subscriptions: Sequence[Subscription[Any]]
+) -> list[Subscription[Any]]:
     """Return the subscriptions whose table exists, so that unrelated tests need no queue tables. Raises `KitError`."""
     return [each for each in subscriptions if has_table(conn, db, each)]
 
@@ -31,11 +33,11 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
 
     Raises `KitError` for a table that lacks a column, or if there is no table for its dead letter.
     """
-    queue = _queue(db, subscription)
-    dead = subscription.dead_letter
+    queue = _table_queue(db, subscription)
+    dead_letter = subscription.dead_letter
     if not sa.inspect(conn).has_table(queue.table.name, schema=conn.schema_for_object(queue.table)):
         return False
-    tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
+    tables = [queue.table] if dead_letter is None or dead_letter.table is None else [queue.table, dead_letter.table]
     try:
         for table in tables:
             refuse_missing(conn, db, queue, table)
@@ -48,27 +50,27 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
     return True
 
 
-def unfinished(conn: Connection, db: Database, subscription: Subscription[Any]) -> int:
+def count_unfinished(conn: Connection, db: Database, subscription: Subscription[Any]) -> int:
     """Return how many rows are due or running."""
-    queue = _queue(db, subscription)
+    queue = _table_queue(db, subscription)
     return conn.execute(sa.select(sa.func.count()).select_from(queue.table).where(*queue.ready(db))).scalar_one()
 
 
 def subscription_of(subscriptions: Sequence[Subscription[Any]], context: Context) -> Subscription[Any] | None:
     """Return the subscription that this context belongs to, or None for a job's context."""
-    if context.job != context.queue:  # for a row, both are the subscription's name
+    if context.job != context.queue:  # a row's context has the subscription's name as both its job and its queue
         return None
     return next((each for each in subscriptions if each.name == context.job), None)
 
 
-def failed_row(
+def describe_failed_row(
     conn: Connection, db: Database, subscription: Subscription[Any], context: Context, error: BaseException
 ) -> JobRecord:
     """Describe a row whose handler failed as a `JobRecord`."""
-    queue = _queue(db, subscription)
+    queue = _table_queue(db, subscription)
     run_at = queue.column("run_at")
     due = (sa.null() if run_at is None else run_at).label("rl_run_at")
-    found = conn.execute(sa.select(queue.id, due).where(queue.id == context.id, *queue.open)).first()
+    row = conn.execute(sa.select(queue.id, due).where(queue.id == context.id, *queue.open)).first()
     return JobRecord(
         id=context.id,
         job=context.job,
@@ -76,8 +78,8 @@ def failed_row(
         key=context.key,
         queue=context.queue,
         priority=0,
-        state=State.DEAD if found is None else State.PENDING,
-        run_at=(None if found is None else aware(found.rl_run_at)) or context.run_at,
+        state=State.DEAD if row is None else State.PENDING,
+        run_at=(None if row is None else aware(row.rl_run_at)) or context.run_at,
         attempt=context.attempt,
         max_attempts=context.max_attempts,
         timeout=subscription.timeout,
@@ -93,5 +95,5 @@ def failed_row(
     )
 
 
-def _queue(db: Database, subscription: Subscription[Any]) -> TableQueue:
+def _table_queue(db: Database, subscription: Subscription[Any]) -> TableQueue:
     return TableQueue(db, subscription, Timing(0, 0))

@@ -36,9 +36,9 @@ from rowlock.worker.settler import Settler
 class _Running(NamedTuple):
     attempt: Attempt
     context: Context
-    renewed: datetime
-    followed: datetime
-    """The time of the function that the clock follows, when the handler began."""
+    renewed_at: datetime
+    base_time: datetime
+    """The clock's `base_time` when the handler began."""
 
 
 class RunningAttempts:
@@ -58,19 +58,19 @@ class RunningAttempts:
         attempt = cast("Attempt", current.get())
         for part in attempt.parts:
             part.renewed(math.inf)  # only the test clock can expire the lease
-        self._running[attempt.token] = _Running(attempt, context, self._clock.now(), self._clock.followed())
+        self._running[attempt.token] = _Running(attempt, context, self._clock.now(), self._clock.base_time())
 
     def end(self, context: Context) -> None:
-        """Remove the current attempt. Keep a failure if the time has passed its lease without `advance`."""
+        """Remove the current attempt. Record a failure if the time passed its lease without `advance`."""
         running = self._running.pop(cast("Attempt", current.get()).token, None)
-        if running is None or not self.uses_clock or _leases(running.attempt) is None:
+        if running is None or not self.uses_clock or _lease_source(running.attempt) is None:
             return
-        if self._clock.followed() - running.followed >= timedelta(milliseconds=running.attempt.record.lease_ms):
+        if self._clock.base_time() - running.base_time >= timedelta(milliseconds=running.attempt.record.lease_ms):
             error = KitError("The handler has moved the time past its lease. In a handler, use advance().")
             self.failed.append((error, context))
 
-    def fail(self, error: BaseException, context: Context) -> None:
-        """Keep a handler's exception. Its traceback starts at the handler."""
+    def record_failure(self, error: BaseException, context: Context) -> None:
+        """Record a handler's exception. Its traceback starts at the handler."""
         self.failed.append((error.with_traceback(handler_traceback(error)), context))
 
     def pop_failures(self) -> list[tuple[BaseException, Context]]:
@@ -78,7 +78,7 @@ class RunningAttempts:
         failed, self.failed = self.failed, []
         return failed
 
-    def move(self, target: datetime) -> None:
+    def move_clock(self, target: datetime) -> None:
         """Move the clock, from any thread."""
         with self._lock:
             lost = [part for running in tuple(self._running.values()) for part in self._renew(running, target)]
@@ -93,35 +93,33 @@ class RunningAttempts:
                     _time_out(attempt, late)
 
     def _renew(self, running: _Running, target: datetime) -> list[Attempt]:
-        """Renew the attempt's leases that need renewal by `target`.
-
-        Return the attempt's parts that lost their lease.
+        """Renew the attempt's leases that need renewal by `target`. Return its parts that lost their lease.
 
         One renewal simulates all renewals in the skipped time. Unlike in a worker, renewal continues past the grace
         period (`overrun`), because no other worker uses the test's records.
         """
         attempt = running.attempt
         db = running.attempt.owner.db
-        if (leases := _leases(attempt)) is None:
+        if (leases := _lease_source(attempt)) is None:
             return []
         # A handler that blocks all other writers also blocks lease renewal. Its lease covers its timeout instead.
         writes_alone = db.writes_alone and attempt.spec.transactional
-        due_ms = attempt.record.lease_ms / (1 if writes_alone else 3)
-        if target - running.renewed < timedelta(milliseconds=due_ms):
+        renew_after_ms = attempt.record.lease_ms / (1 if writes_alone else 3)
+        if target - running.renewed_at < timedelta(milliseconds=renew_after_ms):
             return []
         lease_ms = whole_ms(target - self._clock.now()) + attempt.record.lease_ms
         parts = {part.id: part for part in attempt.parts if not part.closed}
-        holds = [LeaseRef(part.id, part.token, lease_ms) for part in parts.values()]
+        lease_refs = [LeaseRef(part.id, part.token, lease_ms) for part in parts.values()]
         try:
-            result = db.run(leases.renew, holds)
+            result = db.run(leases.renew, lease_refs)
         except DATABASE_FAILURES as error:  # as in a worker, the lease stays valid until its end
             log.warning("job %s: its lease could not be renewed (%s)", attempt.id, describe_error(error))
             return []
-        self._running[attempt.token] = running._replace(renewed=target)
+        self._running[attempt.token] = running._replace(renewed_at=target)
         return [parts[id_] for id_ in result.lost]
 
 
-def _leases(attempt: Attempt) -> JobLeases | LeasedRows | None:
+def _lease_source(attempt: Attempt) -> JobLeases | LeasedRows | None:
     """Return what renews the attempt's lease, or None if its row is held by a lock."""
     settler = cast("Slots", attempt.owner).settler
     source = settler.source if isinstance(settler, Settler) else None
@@ -133,9 +131,9 @@ def _poll_cancel(attempt: Attempt) -> None:
     slots = cast("Slots", attempt.owner)
     if isinstance(slots.registry, RowRegistry) or not attempt.awaits_cancel:
         return
-    if not (found := slots.db.run(cancels_of_running, [attempt.id])):
+    if not (requests := slots.db.run(cancels_of_running, [attempt.id])):
         return
-    cancel = partial(attempt.cancel, found[attempt.id])
+    cancel = partial(attempt.cancel, requests[attempt.id])
     if attempt.task is None or threading.get_ident() == slots.resources.thread:
         cancel()
     else:
@@ -143,7 +141,7 @@ def _poll_cancel(attempt: Attempt) -> None:
 
 
 def _time_out(attempt: Attempt, late: timedelta) -> None:
-    """Time out the attempt, as a worker's deadline timer would have `late` ago. Thread-safe."""
+    """Time out the attempt, whose deadline passed `late` ago, as a worker's timer would. Thread-safe."""
     # Mark the timeout now, in case the handler ends before the loop runs the callback.
     attempt.deadline.expire(late.total_seconds())
     if attempt.state is not AttemptState.OPEN:

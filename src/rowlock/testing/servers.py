@@ -26,8 +26,8 @@ VARIABLES = {
     "mariadb": "ROWLOCK_TEST_MARIADB_URL",
     "mysql": "ROWLOCK_TEST_MYSQL_URL",
 }
-SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")  # noqa: S108 - default socket paths
-TIMEOUT_S = 3
+MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")  # noqa: S108 - default socket paths
+CONNECT_TIMEOUT_S = 3
 
 
 class NoServerError(KitError):
@@ -40,31 +40,31 @@ def new_database(kind: str) -> Generator[URL]:
     server = server_of(kind)
     name = f"rowlock_case_{os.getpid()}_{secrets.token_hex(4)}"
     encoding = "TEMPLATE template0 ENCODING 'UTF8'" if kind == "postgresql" else "CHARACTER SET utf8mb4"
-    _run(server, f"CREATE DATABASE {name} {encoding}")
+    _execute(server, f"CREATE DATABASE {name} {encoding}")
     try:
         yield server.set(database=name)
     finally:
-        _run(server, f"DROP DATABASE {name}{' WITH (FORCE)' if kind == 'postgresql' else ''}")
+        _execute(server, f"DROP DATABASE {name}{' WITH (FORCE)' if kind == 'postgresql' else ''}")
 
 
 def server_of(kind: str) -> URL:
     """Return the server that the environment names, or else one that runs on this machine. Raises `NoServerError`."""
     if kind not in VARIABLES:
         raise ArgumentError(f"There is no kind of server named {kind!r}. Use one of {', '.join(VARIABLES)}.")
-    found = _find(kind, os.environ.get(VARIABLES[kind]))
-    if isinstance(found, URL):
-        return found
-    raise NoServerError(found)
+    url_or_error = _find_server(kind, os.environ.get(VARIABLES[kind]))
+    if isinstance(url_or_error, URL):
+        return url_or_error
+    raise NoServerError(url_or_error)
 
 
 @lru_cache  # cached, because probing an unreachable server takes seconds
-def _find(kind: str, named: str | None) -> URL | str:
+def _find_server(kind: str, env_url: str | None) -> URL | str:
     """Return the server's URL, or an error message that lists what was tried."""
-    if named:
-        refusal = _refusal(url := url_of(named, kind))
-        return url if refusal is None else f"{VARIABLES[kind]} is {masked(named)}, which does not answer: {refusal}"
+    if env_url:
+        refusal = _refusal(url := url_of(env_url, kind))
+        return url if refusal is None else f"{VARIABLES[kind]} is {masked(env_url)}, which does not answer: {refusal}"
     tried: list[str] = []
-    for url in _local(kind):
+    for url in _local_urls(kind):
         if (refusal := _refusal(url, real_mysql=kind == "mysql")) is None:
             return url
         tried.append(f"{url!r}: {refusal}")
@@ -73,13 +73,13 @@ def _find(kind: str, named: str | None) -> URL | str:
     )
 
 
-def _local(kind: str) -> Iterator[URL]:
+def _local_urls(kind: str) -> Iterator[URL]:
     if kind == "postgresql":
         for user in dict.fromkeys(("postgres", getpass.getuser())):
             for database in ("postgres", "test"):
                 yield URL.create("postgresql", user, host="127.0.0.1", port=5432, database=database)
         return
-    for socket in SOCKETS:
+    for socket in MYSQL_SOCKETS:
         if Path(socket).exists():
             yield URL.create(kind, "root", host="localhost", query={"unix_socket": socket})
     yield URL.create(kind, "root", host="127.0.0.1", port=3306)
@@ -90,19 +90,19 @@ def engine_for(url: URL, **options: Any) -> Engine:
     return plain_engine(SqlContext("test", url), url, **options)
 
 
-def _engine(url: URL) -> Engine:
-    return engine_for(url.update_query_dict({"connect_timeout": str(TIMEOUT_S)}), poolclass=NullPool)
+def _unpooled_engine(url: URL) -> Engine:
+    return engine_for(url.update_query_dict({"connect_timeout": str(CONNECT_TIMEOUT_S)}), poolclass=NullPool)
 
 
-def _run(server: URL, statement: str) -> None:
-    with _engine(server).execution_options(isolation_level="AUTOCOMMIT").connect() as conn:
+def _execute(server: URL, statement: str) -> None:
+    with _unpooled_engine(server).execution_options(isolation_level="AUTOCOMMIT").connect() as conn:
         conn.execute(text(statement))
 
 
 def _refusal(url: URL, *, real_mysql: bool = False) -> str | None:
     """Return why this server can't be used, or None if it can."""
     try:
-        with _engine(url).connect() as conn:
+        with _unpooled_engine(url).connect() as conn:
             version = str(conn.scalar(text("SELECT version()")))
     except (SQLAlchemyError, OSError, ValueError, MissingDriver) as error:
         return str(getattr(error, "orig", error)).strip().partition("\n")[0]

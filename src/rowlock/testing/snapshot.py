@@ -12,14 +12,14 @@ import sqlalchemy as sa
 @contextmanager
 def snapshot(engine: sa.Engine, schemas: set[str | None]) -> Generator[Callable[[], None]]:
     """Copy all tables of these schemas inside the database. Yield a function that restores their rows."""
-    found = sa.MetaData()
+    metadata = sa.MetaData()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # reflection warns about unknown types and indexes
         for schema in {None, *(schemas - {sa.inspect(engine).default_schema_name})}:
-            found.reflect(engine, schema)
-    tables = found.sorted_tables
+            metadata.reflect(engine, schema)
+    tables = metadata.sorted_tables
     columns = {table: [column for column in table.c if column.computed is None] for table in tables}
-    copies = {table: sa.table(f"rowlock_copy_{n}", *map(_plain, columns[table])) for n, table in enumerate(tables)}
+    copies = {table: sa.table(f"rowlock_copy_{n}", *map(_untyped, columns[table])) for n, table in enumerate(tables)}
     with engine.begin() as conn:
         for table, copy in copies.items():
             conn.exec_driver_sql(f"CREATE TABLE {copy.name} AS {sa.select(*columns[table]).compile(engine)}")
@@ -39,5 +39,5 @@ def snapshot(engine: sa.Engine, schemas: set[str | None]) -> Generator[Callable[
                 conn.exec_driver_sql(f"DROP TABLE {copy.name}")
 
 
-def _plain(column: sa.Column[object]) -> sa.ColumnClause[object]:
+def _untyped(column: sa.Column[object]) -> sa.ColumnClause[object]:
     return sa.column(column.name)

@@ -12,7 +12,7 @@ from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
-OWNER = "test case"
+LEASE_OWNER = "test case"
 """A fixed token for the sweep lease. If a sweep is interrupted, the next one can reuse the lease instead of waiting."""
 
 
@@ -22,7 +22,7 @@ async def sweep(app: CaseAppView) -> SweepReport:
     events = Events(app._hooks)
     for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), LoopHeartbeat("sweeper"))
-        sweeper = Sweeper(app, db, health, events, run_blocking=_run_inline, token=OWNER, paced=False)
+        sweeper = Sweeper(app, db, health, events, run_blocking=_run_inline, token=LEASE_OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a test
