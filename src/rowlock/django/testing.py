@@ -94,7 +94,7 @@ def enqueued(task: Any) -> list[Any]:
     Raises:
         KitError: `task` is something else, or this isn't called by a test.
     """
-    found = job_matching.of_job(_database(), _job_of(task))
+    found = job_matching.read_enqueued(_database(), _job_of(task))
     return found if isinstance(task, Job) else [get_app().task_result(each.record.id) for each in found]
 
 
