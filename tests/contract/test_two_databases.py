@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Archive, Context, Lease, Lifecycle, QueueTable, Retention, State
 from rowlock.errors import NotFound, WrongDatabase
-from rowlock.features.schedules.resolver import Fault, Resolver
+from rowlock.features.schedules.resolver import Resolver, SuspendReason
 from rowlock.testing import TestApp
 from rowlock.worker.registry import KnownVersions, jobs_of
 from support import ready
@@ -148,7 +148,7 @@ def test_only_its_own_database_knows_a_job(app: App) -> None:
         knows = {
             "worker": close_day in jobs_of(app, db),
             "replay": bool(list(KnownVersions(app, db))),
-            "scheduler": Resolver(app, db).check_version(close_day.name, fingerprint) is not Fault.UNKNOWN_JOB,
+            "scheduler": Resolver(app, db).check_version(close_day.name, fingerprint) is not SuspendReason.UNKNOWN_JOB,
             "queues": "ledger" in [each.name for each in app.queues.list(database=name)],
         }
         assert knows == dict.fromkeys(knows, name == "books")

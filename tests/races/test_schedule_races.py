@@ -13,7 +13,7 @@ import pytest
 
 from rowlock import App
 from rowlock.features.schedules import changes, sql
-from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.declarations import ScheduleDefinition
 from rowlock.features.schedules.schedule import schedule_of
 from rowlock.store.connections.database import Database as Store
 from support.databases import Database
@@ -192,10 +192,12 @@ def test_overlap_sees_the_last_run_under_an_alias(table: JobTable, alias: str, n
     assert minutes(table) == [1]
 
 
-def run_time(table: JobTable) -> tuple[Any, Definition]:
+def run_time(table: JobTable) -> tuple[Any, ScheduleDefinition]:
     """A run-time schedule with three due runs."""
     tick = job(None)
-    definition = Definition(("s",), tick, schedule_of("* * * * *", {}, where=""), tick.prepare, "", declared=False)
+    definition = ScheduleDefinition(
+        ("s",), tick, schedule_of("* * * * *", {}, where=""), tick.prepare, "", declared=False
+    )
     change(table.db, changes.put, definition)
     table.clock.move(minutes=3)
     return tick, definition

@@ -12,10 +12,10 @@ from rowlock.errors import InvalidState, NotFound
 from rowlock.features.schedules import heartbeats, sql
 from rowlock.features.schedules.calls import encode_call
 from rowlock.features.schedules.catch_up import plan, with_backlog
-from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.declarations import ScheduleDefinition
 from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_of
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
-from rowlock.features.schedules.sql import Fault, ScheduleRow
+from rowlock.features.schedules.sql import ScheduleRow, SuspendReason
 from rowlock.store.admin import audit
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now
@@ -29,7 +29,7 @@ def not_found(db: Database, name: str, hint: str = "") -> NotFound:
     return NotFound(f"Database {db.name!r} has no schedule {name!r}{hint or '. See `rowlock schedules list`.'}")
 
 
-def _columns(db: Database, definition: Definition) -> dict[str, Any]:
+def _columns(db: Database, definition: ScheduleDefinition) -> dict[str, Any]:
     values = {"job": db.dialect.as_text(definition.job.name), "timing": definition.schedule.encode(), "problem": ""}
     if definition.declared:
         return values | {"timing_hash": definition.schedule.fingerprint, "fingerprint": "", "request": ""}
@@ -37,7 +37,7 @@ def _columns(db: Database, definition: Definition) -> dict[str, Any]:
     return values | {"timing_hash": "", "fingerprint": call._request.fingerprint, "request": encode_call(call)}
 
 
-def _fill(conn: Connection, db: Database, definition: Definition, start: datetime, **inherited: Any) -> None:
+def _fill(conn: Connection, db: Database, definition: ScheduleDefinition, start: datetime, **inherited: Any) -> None:
     """Fill the row that `lock_or_create` has inserted."""
     name = definition.name
     next_at = definition.schedule.next(start)
@@ -52,7 +52,7 @@ def _due(schedule: Schedule, row: ScheduleRow, until: datetime) -> Sequence[date
     ]
 
 
-def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Sequence[ScheduleRow]) -> None:
+def _inherit(conn: Connection, db: Database, definition: ScheduleDefinition, aliases: Sequence[ScheduleRow]) -> None:
     """Fill a new name's row from the rows of its earlier names."""
     row = sql.furthest(aliases)
     inherited = {name: getattr(row, name) for name in ("timing", "backlog", "last_run_at", "recent_ids", "skipped")}
@@ -64,7 +64,7 @@ def _inherit(conn: Connection, db: Database, definition: Definition, aliases: Se
 
 
 def _redefine(
-    conn: Connection, db: Database, definition: Definition, rows: Sequence[ScheduleRow], *, catch_up: bool
+    conn: Connection, db: Database, definition: ScheduleDefinition, rows: Sequence[ScheduleRow], *, catch_up: bool
 ) -> None:
     """Replace a definition. New times apply from now on. With `catch_up`, runs that are already due are kept."""
     row = sql.furthest(rows)
@@ -89,7 +89,7 @@ def _redefine(
 # --- run-time schedules ----------------------------------------------------------------------------------------
 
 
-def put(conn: Connection, db: Database, definition: Definition) -> bool:
+def put(conn: Connection, db: Database, definition: ScheduleDefinition) -> bool:
     """Create, replace or rename a run-time schedule. Return whether it is new."""
     locked = {name: sql.lock_or_create(conn, db, name) for name in sorted(definition.names, key=sql.id_of)}
     rows = [row for row in locked.values() if row]
@@ -132,7 +132,7 @@ def declared_error(name: str) -> InvalidState:
 # --- declared schedules ----------------------------------------------------------------------------------------
 
 
-def create(conn: Connection, db: Database, definition: Definition, start: datetime | None = None) -> None:
+def create(conn: Connection, db: Database, definition: ScheduleDefinition, start: datetime | None = None) -> None:
     """Store a declared schedule if it is missing. Its cursor is copied from an alias, else it is `start` or now."""
     aliases = sql.lock(conn, definition.names[1:])
     if is_changed(definition, aliases) or not all(map(sql.ROW_FORMAT.is_readable, aliases)):
@@ -149,14 +149,14 @@ def create(conn: Connection, db: Database, definition: Definition, start: dateti
 def register(
     conn: Connection,
     db: Database,
-    declared: Sequence[Definition],
+    declared: Sequence[ScheduleDefinition],
     *,
     follow: bool = False,
     start: datetime | None = None,
-) -> list[Definition]:
+) -> list[ScheduleDefinition]:
     """Sync the declared schedules to their rows. Return the schedules whose stored times still differ."""
     stored = sql.read(conn, db, (name for each in declared for name in each.names))
-    changed: list[Definition] = []
+    changed: list[ScheduleDefinition] = []
     for each in declared:
         rows = rows_of(each, stored)
         if is_changed(each, rows) and not (follow and _take_over(conn, db, each, len(rows))):
@@ -169,7 +169,7 @@ def register(
     return changed
 
 
-def _refresh(conn: Connection, db: Database, definition: Definition) -> None:
+def _refresh(conn: Connection, db: Database, definition: ScheduleDefinition) -> None:
     """Reactivate a declared schedule, and store its current job and options for workers that don't declare it."""
     with db.transaction(conn):
         rows = sql.lock(conn, definition.names, skip_locked=True)
@@ -186,14 +186,14 @@ def skip(conn: Connection, row: ScheduleRow, since: datetime, now: datetime) -> 
     if (schedule := decode_schedule(row.timing)) is None:
         return False
     cursor = max(now, row.cursor_at)
-    values = {"cursor_at": cursor, "next_at": None, "problem": Fault.UNDECLARED.value}
+    values = {"cursor_at": cursor, "next_at": None, "problem": SuspendReason.UNDECLARED.value}
     if not row.paused_at:
         values |= {"next_at": schedule.next(cursor), "backlog": sql.backlog_of(_due(schedule, row, since))}
     sql.update(conn, [row.id], values)
     return True
 
 
-def _take_over(conn: Connection, db: Database, definition: Definition, expected_rows: int) -> bool:
+def _take_over(conn: Connection, db: Database, definition: ScheduleDefinition, expected_rows: int) -> bool:
     """Store the new times, unless a live worker still declares the old times. Return True on success."""
     with db.transaction(conn):
         rows = sql.lock(conn, definition.names, skip_locked=True)
@@ -210,7 +210,7 @@ def _take_over(conn: Connection, db: Database, definition: Definition, expected_
     return True
 
 
-def accept(conn: Connection, db: Database, definition: Definition, by: str | None) -> bool:
+def accept(conn: Connection, db: Database, definition: ScheduleDefinition, by: str | None) -> bool:
     """Store a declared schedule's changed times, or replace its unreadable row. Return False if neither is needed."""
     if not (rows := sql.lock(conn, definition.names)):
         raise not_found(db, definition.name, ". It will be stored when the first worker starts.")

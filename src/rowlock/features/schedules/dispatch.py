@@ -21,7 +21,7 @@ from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
-from rowlock.features.schedules.sql import Advance, Fault, Position, ScheduleRow
+from rowlock.features.schedules.sql import Advance, Position, ScheduleRow, SuspendReason
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.jobs.job import Call, Job, insert_policy
@@ -61,8 +61,8 @@ class Dispatched:
     """The number of runs that `catch_up` or `expires` skipped, by schedule."""
     overlapped: dict[str, int] = field(default_factory=dict[str, int])
     """The number of runs that `overlap` skipped, by schedule."""
-    unresolved: list[tuple[ScheduleRow, Fault]] = field(default_factory=list[tuple[ScheduleRow, Fault]])
-    suspended: list[tuple[ScheduleRow, Fault]] = field(default_factory=list[tuple[ScheduleRow, Fault]])
+    unresolved: list[tuple[ScheduleRow, SuspendReason]] = field(default_factory=list[tuple[ScheduleRow, SuspendReason]])
+    suspended: list[tuple[ScheduleRow, SuspendReason]] = field(default_factory=list[tuple[ScheduleRow, SuspendReason]])
     undeclared: list[str] = field(default_factory=list[str])
     """The schedules whose runs were skipped, because no worker declares them."""
     advanced: bool = False
@@ -131,15 +131,15 @@ class Dispatcher:
 
     def _plan(
         self, conn: Connection, db: Database, rows: Sequence[ScheduleRow], now: datetime
-    ) -> tuple[list[_Due], list[tuple[ScheduleRow, Fault]], ScheduleRow | None]:
+    ) -> tuple[list[_Due], list[tuple[ScheduleRow, SuspendReason]], ScheduleRow | None]:
         """Return the due runs, the rows that can't run here, and the last row if `MAX_JOBS` was reached."""
         due: dict[str, _Due] = {}
-        unresolved: list[tuple[ScheduleRow, Fault]] = []
+        unresolved: list[tuple[ScheduleRow, SuspendReason]] = []
         plans: dict[tuple[str, datetime | None], Plan] = {}
         jobs = 0
         for locked in rows:
             resolved = self._resolver.resolve(locked)
-            if isinstance(resolved, Fault):
+            if isinstance(resolved, SuspendReason):
                 unresolved.append((locked, resolved))
                 continue
             schedule, call = resolved
@@ -233,8 +233,8 @@ class Dispatcher:
         return [row.name for row in gone if changes.skip(conn, row, since, now)]
 
     def _suspend(
-        self, conn: Connection, unresolved: Sequence[tuple[ScheduleRow, Fault]], now: datetime
-    ) -> list[tuple[ScheduleRow, Fault]]:
+        self, conn: Connection, unresolved: Sequence[tuple[ScheduleRow, SuspendReason]], now: datetime
+    ) -> list[tuple[ScheduleRow, SuspendReason]]:
         """Suspend and return overdue schedules that no worker can run. Clearing `next_at` hides them from polls."""
         started_at = self.started_at or now
         overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
@@ -245,12 +245,12 @@ class Dispatcher:
         suspended = [
             (row, why)
             for row, why in overdue
-            if why is Fault.INVALID
+            if why is SuspendReason.INVALID
             or not (
                 heartbeats.version(row.name, row.timing_hash) in declared or (row.job, row.fingerprint) in announced
             )
         ]
-        for problem in Fault:
+        for problem in SuspendReason:
             ids = [row.id for row, why in suspended if why is problem]
             sql.update(conn, ids, {"problem": problem.value, "next_at": None})
         return suspended

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
-from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.declarations import ScheduleDefinition
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest
 from rowlock.store.sql_context import SqlContext, database_now
@@ -27,7 +27,7 @@ def version(name: str, fingerprint: str) -> str:
     return digest(name, fingerprint).hex()[:16]
 
 
-def write(conn: Connection, db: SqlContext, scheduler: str, declared: Iterable[Definition]) -> None:
+def write(conn: Connection, db: SqlContext, scheduler: str, declared: Iterable[ScheduleDefinition]) -> None:
     """Record that this scheduler is alive, and what it declares."""
     now = database_now(conn, db)
     if not conn.execute(_table.update().where(_table.c.id == scheduler).values(seen_at=now)).rowcount:

@@ -13,7 +13,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.schedules import sql
 from rowlock.features.schedules.changes import not_found
-from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.declarations import ScheduleDefinition
 from rowlock.features.schedules.resolver import (
     ADVICE,
     NAME_TAKEN,
@@ -25,7 +25,7 @@ from rowlock.features.schedules.resolver import (
     rows_of,
 )
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
-from rowlock.features.schedules.sql import Fault, ScheduleRow
+from rowlock.features.schedules.sql import ScheduleRow, SuspendReason
 from rowlock.model.admin.problems import MAX_WAIT, Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.durations import humanize
@@ -191,7 +191,7 @@ def _next_run(schedule: Schedule, row: ScheduleRow | None, now: datetime) -> dat
     return schedule.next(row.cursor_at)
 
 
-def _arguments(own: Definition | None, rows: Sequence[ScheduleRow]) -> str | None:
+def _arguments(own: ScheduleDefinition | None, rows: Sequence[ScheduleRow]) -> str | None:
     """Return the declared or else the stored arguments, or None if they can't be read."""
     try:
         request = own.call()._request if own else StoredCall.decode(rows[0].request)
@@ -232,7 +232,9 @@ def _with_pause(info: ScheduleInfo, rows: Sequence[ScheduleRow]) -> ScheduleInfo
     return info
 
 
-def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRow]) -> tuple[ScheduleState, str | None]:
+def _state(
+    resolver: Resolver, own: ScheduleDefinition | None, rows: Sequence[ScheduleRow]
+) -> tuple[ScheduleState, str | None]:
     """Return a schedule's state, and the cause if it is changed, gone or broken. The caller detects `ENDED`.
 
     `own` is this application's declaration, if it has one. `rows` includes the rows under the schedule's aliases.
@@ -249,9 +251,9 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRo
     if not all(map(sql.ROW_FORMAT.is_readable, rows)):
         return ScheduleState.BROKEN, "its row in rowlock_schedule can't be read"
     resolved = resolver.resolve(row)
-    if resolved is Fault.UNDECLARED:
+    if resolved is SuspendReason.UNDECLARED:
         return ScheduleState.GONE, "it was removed from the code, or belongs to another program"
-    if isinstance(resolved, Fault):
+    if isinstance(resolved, SuspendReason):
         return ScheduleState.BROKEN, reason(resolved, row.job)
     if own is None and row.problem:  # a worker has suspended it
         return ScheduleState.BROKEN, reason(row.problem, row.job)
@@ -260,21 +262,21 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[ScheduleRo
     return ScheduleState.OK, None
 
 
-def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, list[ScheduleRow]]:
+def changed(conn: Connection, db: Database, app: AppView) -> dict[ScheduleDefinition, list[ScheduleRow]]:
     """Return the declared schedules whose stored times differ, with their rows."""
     resolver = Resolver(app, db)
     stored = sql.read(conn, db, resolver.by_name)
     return {each: rows for each in resolver.declared if is_changed(each, rows := rows_of(each, stored))}
 
 
-def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple[Definition, str]]:
+def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple[ScheduleDefinition, str]]:
     """Return the declared schedules that seem to exist under a second name, each with that name."""
-    found: list[tuple[Definition, str]] = []
+    pairs: list[tuple[ScheduleDefinition, str]] = []
     rows = sql.declared_for(conn, db, {name for each in resolver.declared for name in each.job._definition.names})
-    by_times: dict[str, list[Definition]] = defaultdict(list)
+    by_times: dict[str, list[ScheduleDefinition]] = defaultdict(list)
     for each in resolver.declared:
         same = by_times[each.schedule.fingerprint]
-        found += [(each, other.name) for other in same if other.job is each.job and _is_same_call(each, other)]
+        pairs += [(each, other.name) for other in same if other.job is each.job and _is_same_call(each, other)]
         same.append(each)
     for row in rows:
         if row.name not in resolver.by_name:  # its arguments aren't stored, so they may differ
@@ -282,11 +284,11 @@ def duplicates(conn: Connection, db: Database, resolver: Resolver) -> list[tuple
             # After the rollback of a rename with `aliases`, both names have the same runs.
             runs = {id for own in rows if own.name in resolver.by_name for id in own.job_ids}
             if same and runs.isdisjoint(row.job_ids):
-                found.append((same[0], row.name))
-    return found
+                pairs.append((same[0], row.name))
+    return pairs
 
 
-def _is_same_call(one: Definition, other: Definition) -> bool:
+def _is_same_call(one: ScheduleDefinition, other: ScheduleDefinition) -> bool:
     first = one.call()._request
     second = other.call()._request
     return (first.payload, first.queue, first.headers) == (second.payload, second.queue, second.headers)
@@ -386,10 +388,10 @@ def _skipping(
         f"{humanize(now - job.created_at)} ago is {phase_of(job, now)}"
     )
     advice = f"Runs will resume when job {job.id} ends. Find out why it hasn't ended, or cancel it."
-    found = _problem(db, ProblemKind.SKIPPING_SCHEDULE, row, len(rows), summary, advice)
+    problem = _problem(db, ProblemKind.SKIPPING_SCHEDULE, row, len(rows), summary, advice)
     # A long run is what `overlap="skip"` is for. One that exceeds its timeout is reported as an overrun.
     is_stuck = job.state is State.PENDING and now - job.created_at > max_wait
-    yield replace(found, needs_attention=is_stuck, job_id=job.id)
+    yield replace(problem, needs_attention=is_stuck, job_id=job.id)
 
 
 def _change_problem(name: str, rows: Sequence[ScheduleRow]) -> Problem:
