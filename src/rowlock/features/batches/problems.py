@@ -35,12 +35,12 @@ SELECT id, job, waits_for_id, created_at FROM rowlock_batch {db.dialect.force_in
 SELECT b.id, b.job FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) j
   JOIN rowlock_batch_job m ON m.job_id = j.id JOIN rowlock_batch b ON b.id = m.batch_id
  WHERE b.ended_at IS NULL AND b.parent_id IS NULL GROUP BY b.id, b.job ORDER BY b.id"""
-    if found := fetch(conn, text(blocked)):
+    if batches := fetch(conn, text(blocked)):
         advice = (
             "Deploy code that can run the blocked job and replay it, or purge the job. The batch can then end and "
             "enqueue its callback."
         )
-        yield _problem(db, found, "because of a blocked job", advice)
+        yield _problem(db, batches, "because of a blocked job", advice)
     # Workers move `waits_for_id` on within seconds, so the members are read only if none has done that.
     finished = f"""
 SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w ON w.id = b.waits_for_id
@@ -48,9 +48,9 @@ SELECT b.id, b.job FROM ({oldest} LIMIT {MAX_CHECKED}) b LEFT JOIN rowlock_job w
             WHEN EXISTS (SELECT 1 FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id
                           WHERE m.batch_id = b.id AND j.state {one_of(NOT_ENDED)}) THEN 0 ELSE 1 END = 1
  ORDER BY b.id"""
-    if found := fetch(conn, text(finished), {"before": db.dialect.to_db(database_now(conn, db) - GRACE)}):
+    if batches := fetch(conn, text(finished), {"before": db.dialect.to_db(database_now(conn, db) - GRACE)}):
         advice = "Start a worker to enqueue the callback. If one is already running, check its log."
-        yield _problem(db, found, "although all jobs have ended", advice)
+        yield _problem(db, batches, "although all jobs have ended", advice)
 
 
 def _problem(db: SqlContext, batches: Sequence[Any], why: str, advice: str) -> Problem:

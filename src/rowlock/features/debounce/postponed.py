@@ -29,11 +29,11 @@ def problems(conn: Connection, db: SqlContext, max_wait: timedelta) -> Iterator[
     oldest = select(call.id, call.job_id).where(call.job_id.is_not(None)).order_by(call.job_id).limit(MAX_CHECKED)
     calls = oldest.subquery()
     waiting = select(calls.c.id, calls.c.job_id, job.job, job.state, job.created_at, job.run_at)
-    found = fetch(conn, waiting.join_from(calls, schema.job, job.id == calls.c.job_id))
+    waiting_rows = fetch(conn, waiting.join_from(calls, schema.job, job.id == calls.c.job_id))
     since = now - max_wait
     rows = {
         row.id: row
-        for row in found
+        for row in waiting_rows
         if row.state == State.PENDING and row.created_at < since and now < (row.run_at or now)
     }
     late = [

@@ -126,7 +126,7 @@ class ResultPoller:
                 _fail(waiter, error)
 
         try:
-            found = self._db.run(find_many, {waiter.id for waiter in waiters})
+            lookups = self._db.run(find_many, {waiter.id for waiter in waiters})
         except Exception as error:  # noqa: BLE001 - the waiters raise it
             for waiter in waiters:
                 failed(waiter, error)
@@ -134,7 +134,7 @@ class ResultPoller:
         explained = [waiter for waiter in waiters if now >= waiter.deadline][:MAX_EXPLAINED]
         for waiter in waiters:
             try:
-                waiter.future.set_result(waiter.answer(found[waiter.id], waiter in explained))
+                waiter.future.set_result(waiter.answer(lookups[waiter.id], waiter in explained))
             except Exception as error:  # noqa: BLE001 - the waiter raises it
                 failed(waiter, error)
 

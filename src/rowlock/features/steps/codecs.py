@@ -116,8 +116,8 @@ def _return_type(plain: Any) -> Any:
         return Any
     annotation = written["return"]
     names = names_around(plain, {})
-    found = resolve_annotation(plain, "return", annotation, names, job=f"function {plain.__qualname__}")
-    return get_args(found)[-1] if get_origin(found) in (Awaitable, Coroutine) and get_args(found) else found
+    hint = resolve_annotation(plain, "return", annotation, names, job=f"function {plain.__qualname__}")
+    return get_args(hint)[-1] if get_origin(hint) in (Awaitable, Coroutine) and get_args(hint) else hint
 
 
 def _codec(tp: Any, where: str) -> WireType[Any]:

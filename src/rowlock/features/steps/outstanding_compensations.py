@@ -117,8 +117,8 @@ SELECT s.name, c.id, c.state FROM rowlock_step s JOIN rowlock_batch_job m ON m.b
 
 def _explain_own_job(conn: Connection, id: int) -> tuple[str, dict[str, object]] | None:
     """Return which compensation a job runs, if any."""
-    found = select(_s.job_id, _s.name, _s.status).join(schema.batch_job, _member.batch_id == _s.batch_id)
-    row = conn.execute(found.where(_member.job_id == id, _s.kind == StepKind.COMPENSATION.value)).first()
+    query = select(_s.job_id, _s.name, _s.status).join(schema.batch_job, _member.batch_id == _s.batch_id)
+    row = conn.execute(query.where(_member.job_id == id, _s.kind == StepKind.COMPENSATION.value)).first()
     if row is None:
         return None
     advice = f": replay job {row.job_id}, so that the older ones run, too" if row.status == StepStatus.AGAIN else ""
