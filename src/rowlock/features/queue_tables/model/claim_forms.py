@@ -15,11 +15,11 @@ from rowlock.model.helpers.durations import Duration
 from rowlock.model.helpers.validation import check_span, check_text, short_repr
 from rowlock.model.jobs.job_options import LEASE_MAX, LEASE_MIN
 
-TEMPLATE_BYTES = 1024
+MAX_TEMPLATE_BYTES = 1024
 OWN_LOCK_ADVICE = (
     "Use claim=AdvisoryLock(…). Outside of Django, you can also write through ctx.connection with transactional=True."
 )
-"""The cure for a handler that waits for its own `RowLock`."""
+"""The advice for a handler that waits for its own `RowLock`."""
 DEFAULT_LEASE = timedelta(seconds=30)
 
 
@@ -94,7 +94,7 @@ class AdvisoryLock:
     _names: tuple[str, ...]
 
     def __init__(self, template: str) -> None:
-        literals, names = _parse(template)
+        literals, names = _parse_template(template)
         object.__setattr__(self, "template", template)
         object.__setattr__(self, "_fields", tuple(dict.fromkeys(names)))
         object.__setattr__(self, "_literals", literals)
@@ -104,13 +104,13 @@ class AdvisoryLock:
         return f"AdvisoryLock({self.template!r})"
 
     def _render(self, values: Sequence[object]) -> str | None:
-        """Return the key of a row whose columns `fields` have these values; None if one of them is NULL.
+        """Return the lock key for these values of the columns in `_fields`, or None if one of them is NULL.
 
         Equal values always share a key, whatever their time zone or the zeros after their decimal point.
         """
         if any(value is None for value in values):
             return None
-        by_name = dict(zip(self._fields, map(_text, values), strict=True))
+        by_name = dict(zip(self._fields, map(_format_key_value, values), strict=True))
         texts = [by_name[name] for name in self._names]
         return "".join(literal + text for literal, text in zip(self._literals, [*texts, ""], strict=True))
 
@@ -119,9 +119,9 @@ Form: TypeAlias = RowLock | Lease | AdvisoryLock
 """A claim strategy."""
 
 
-def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _parse_template(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Split the template into its literal strings and the column names between them."""
-    text = check_text(template, what="AdvisoryLock: the template", high=TEMPLATE_BYTES)
+    text = check_text(template, what="AdvisoryLock: the template", high=MAX_TEMPLATE_BYTES)
     what = f"AdvisoryLock: the template {short_repr(text)}"
     try:
         pieces = list(Formatter().parse(text))
@@ -149,11 +149,11 @@ def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return tuple(literals), tuple(names)
 
 
-def _text(value: object) -> str:
+def _format_key_value(value: object) -> str:
     """Format a value for a lock key, identically in every process, session and Python version."""
     match value:
         case Enum():  # before str, because an Enum can also be a str
-            return _text(value.value)
+            return _format_key_value(value.value)
         case str():
             return str.__str__(value)
         case bytes() | bytearray() | memoryview():

@@ -19,9 +19,9 @@ from rowlock.model.payload.signature import (
     resolve_annotation,
 )
 
-_SHAPE = "a handler takes at most one input and one Context"
-_RETURNS = "a handler returns None or an outcome (Ack, Retry, Snooze, Dead, Drop)"
-_KINDS = {
+_INPUT_RULE = "a handler takes at most one input and one Context"
+_RETURN_RULE = "a handler returns None or an outcome (Ack, Retry, Snooze, Dead, Drop)"
+_REFUSED_KINDS = {
     inspect.Parameter.VAR_POSITIONAL: "takes any number of arguments",
     inspect.Parameter.VAR_KEYWORD: "takes any keyword arguments",
     inspect.Parameter.KEYWORD_ONLY: "is keyword-only",
@@ -58,7 +58,7 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
     inputs: dict[str, Any] = {}
     contexts: list[str] = []
     for name, parameter in signature.parameters.items():
-        _require_plain(parameter, job=job)
+        _require_plain_parameter(parameter, job=job)
         annotation = resolve_annotation(function, name, parameter.annotation, names, job=job)
         if plain_type(annotation) is Context:
             contexts.append(name)
@@ -70,7 +70,7 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
             inputs[name] = annotation
     if len(inputs) > 1:
         raise DeclarationError(
-            f"{job} has {len(inputs)} inputs ({', '.join(map(repr, inputs))}), but {_SHAPE}. Put them into one "
+            f"{job} has {len(inputs)} inputs ({', '.join(map(repr, inputs))}), but {_INPUT_RULE}. Put them into one "
             "payload class, for example a dataclass."
         )
     if len(contexts) > 1:
@@ -78,10 +78,10 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
             f"{job}: parameters {' and '.join(map(repr, contexts))} are both a Context. Remove one of them."
         )
     try:
-        returned = resolve_annotation(function, "return", signature.return_annotation, names, job=job)
+        return_type = resolve_annotation(function, "return", signature.return_annotation, names, job=job)
     except DeclarationError:  # the type is imported only for type checkers
-        returned = None
-    _require_outcome(returned, job=job, many=many)
+        return_type = None
+    _require_outcome(return_type, job=job, many=many)
     input_name = next(iter(inputs), None)
     return Signature(
         is_async=inspect.iscoroutinefunction(handler),
@@ -92,10 +92,12 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
     )
 
 
-def _require_plain(parameter: inspect.Parameter, *, job: str) -> None:
+def _require_plain_parameter(parameter: inspect.Parameter, *, job: str) -> None:
     where = f"{job}: parameter {str(parameter)!r}"
-    if parameter.kind in _KINDS:
-        raise DeclarationError(f"{where} {_KINDS[parameter.kind]}, but {_SHAPE}. Use plain positional parameters.")
+    if parameter.kind in _REFUSED_KINDS:
+        raise DeclarationError(
+            f"{where} {_REFUSED_KINDS[parameter.kind]}, but {_INPUT_RULE}. Use plain positional parameters."
+        )
     if parameter.default is not inspect.Parameter.empty:
         raise DeclarationError(
             f"{where} has a default, which would never be used. Remove it, or move it to a field of a payload class."
@@ -117,5 +119,5 @@ def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
             continue
         raise DeclarationError(
             f"{job}: the return annotation has {name_of(plain)} in it, but "
-            f"{_RETURNS}{', or a list with one for each row' if many else ''}. Change the annotation."
+            f"{_RETURN_RULE}{', or a list with one for each row' if many else ''}. Change the annotation."
         )
