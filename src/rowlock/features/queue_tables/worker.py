@@ -36,8 +36,10 @@ from rowlock.worker.state.resources import WorkerResources
 
 FailExhausted = Callable[[int], Awaitable["list[MovedJob]"]]
 """A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""
-MAX_EXHAUSTED = 200
+MAX_EXHAUSTED_ROWS = 200
+"""The max rows that one batch moves to the dead letter."""
 MAX_PAUSE_S = 5.0
+"""The longest pause between two searches for rows without attempts left."""
 
 
 class SubscriptionWorker:
@@ -46,7 +48,7 @@ class SubscriptionWorker:
     def __init__(
         self,
         resources: WorkerResources,
-        rows: RowRegistry,
+        registry: RowRegistry,
         handler_connections: HandlerConnections,
         health: Callable[[str], ServiceHealth],
         keys: LocalKeys,
@@ -61,34 +63,34 @@ class SubscriptionWorker:
         self.monitored: Monitored | None = None
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
         self._resources = resources
-        self._rows = rows
+        self._registry = registry
         self._handler_connections = handler_connections
         self._health = health
-        db = rows.db
-        subscription = rows.subscription
-        name = rows.subscription.name
-        self._claiming = health(f"claim:{name}")
-        self._queue = queue = TableQueue(db, subscription, rows.timing)
+        db = registry.db
+        subscription = registry.subscription
+        name = registry.subscription.name
+        self._claim_health = health(f"claim:{name}")
+        self._queue = queue = TableQueue(db, subscription, registry.timing)
         queue.delays.is_burst = lambda: resources.is_burst
         claim = subscription.table.claim
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
-            self.slots, claimer, fail_exhausted = self._by_statements(source, size)
+            self.slots, claimer, fail_exhausted = self._build_for_any_connection(source, size)
             self.renewal = LeaseRenewalService(
-                db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source
+                db, health(f"renewer:{name}"), self.held, registry.timing.lease_ms / 1000, source
             )
         elif db.holds_by_session:
             source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
-            self.slots, claimer, fail_exhausted = self._by_locks(source, size)
+            self.slots, claimer, fail_exhausted = self._build_for_lock_sessions(source, size)
         else:
-            self.slots, claimer, fail_exhausted = self._by_statements(
+            self.slots, claimer, fail_exhausted = self._build_for_any_connection(
                 ProcessLockedRows(queue, keys.part(self.held)), size
             )
         self.producer = Producer(
             self.slots,
             claimer,
-            self._claiming,
-            poll_s=rows.timing.poll_ms / 1000,
+            self._claim_health,
+            poll_s=registry.timing.poll_ms / 1000,
             has_tried_heartbeat=has_tried_heartbeat,
             can_renew=None if self.renewal is None else self.renewal.is_connected,
             excludes=bool(queue.mutex_keys),
@@ -96,46 +98,50 @@ class SubscriptionWorker:
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:
-            self.exhausted = ExhaustedRows(resources, rows, health(f"set aside:{name}"), fail_exhausted)
+            self.exhausted = ExhaustedRows(resources, registry, health(f"set aside:{name}"), fail_exhausted)
 
-    def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
+    def _build_for_any_connection(
+        self, source: LeasedRows | ProcessLockedRows, size: int
+    ) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that any connection can settle."""
-        db = self._rows.db
-        name = self._rows.subscription.name
+        db = self._registry.db
+        name = self._registry.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source, on_written=self._on_written)
         transactions = PooledTransactions(self._handler_connections, source)
         writer = None
-        if self._rows.subscription.transactional:
+        if self._registry.subscription.transactional:
             writer = self._handler_connections.writer_slot(source, None, on_free=self._claim_now)
-        slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
-        leases = LeaseClaimer(slots, self._claiming, source, self._new_request)
+        slots = Slots(self._resources, self._registry, self.held, settler, transactions, queue=name, size=size)
+        claimer = LeaseClaimer(slots, self._claim_health, source, self._new_request)
 
         async def fail_exhausted(limit: int) -> list[MovedJob]:
-            return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
+            return await self._claim_health.query(db.arun_if_due(source.fail_exhausted, limit))
 
-        return slots, leases if writer is None else WriterClaimer(slots, leases, writer), fail_exhausted
+        return slots, claimer if writer is None else WriterClaimer(slots, claimer, writer), fail_exhausted
 
     def _claim_now(self) -> None:
         self.producer.claim_now()
 
-    def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
+    def _build_for_lock_sessions(
+        self, source: RowLockedRows | AdvisoryLockedRows, size: int
+    ) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
-        subscription = self._rows.subscription
-        claiming = self._claiming
+        subscription = self._registry.subscription
+        claim_health = self._claim_health
         connections = LockConnections(
-            self._rows.db,
+            self._registry.db,
             self._resources,
             self._handler_connections,
-            claiming,
+            claim_health,
             source,
             is_async=subscription._definition.is_async or not subscription.transactional,
             on_written=self._on_written,
         )
         slots = Slots(
-            self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
+            self._resources, self._registry, self.held, connections, connections, queue=subscription.name, size=size
         )
         has_max_attempts = subscription.max_attempts is not None
-        suspects = Suspects(slots, connections, source, claiming, self._new_request, enabled=has_max_attempts)
+        suspects = Suspects(slots, connections, source, claim_health, self._new_request, enabled=has_max_attempts)
         waiters = RowWaiters(self._queue) if isinstance(source, RowLockedRows) else None
         self.monitored = Monitored(connections, self.held, waiters)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
@@ -154,19 +160,19 @@ class ExhaustedRows(Service):
     throttling = Throttling.CHECK
 
     def __init__(
-        self, resources: WorkerResources, rows: RowRegistry, health: ServiceHealth, fail_exhausted: FailExhausted
+        self, resources: WorkerResources, registry: RowRegistry, health: ServiceHealth, fail_exhausted: FailExhausted
     ) -> None:
-        super().__init__(rows.db, health)
+        super().__init__(registry.db, health)
         self._resources = resources
-        self._name = rows.subscription.name
-        self._pause_s = min(MAX_PAUSE_S, rows.timing.lease_ms / 4000)
+        self._name = registry.subscription.name
+        self._pause_s = min(MAX_PAUSE_S, registry.timing.lease_ms / 4000)
         self._fail_exhausted = fail_exhausted
 
     async def work(self) -> float:
         """Process one batch. Return 0 if more rows may remain."""
-        found = await self._fail_exhausted(MAX_EXHAUSTED)
+        moved = await self._fail_exhausted(MAX_EXHAUSTED_ROWS)
         self.health.record_success()
-        if found:
-            log.warning("%s: gave up on %s with no attempts left", self._name, pluralize(len(found), "row"))
-            self._resources.events.emit_moved(found, self.db.name, self._resources.tally, is_row=True)
-        return self._pause_s if len(found) < MAX_EXHAUSTED else 0.0
+        if moved:
+            log.warning("%s: gave up on %s with no attempts left", self._name, pluralize(len(moved), "row"))
+            self._resources.events.emit_moved(moved, self.db.name, self._resources.tally, is_row=True)
+        return self._pause_s if len(moved) < MAX_EXHAUSTED_ROWS else 0.0

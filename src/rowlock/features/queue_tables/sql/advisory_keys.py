@@ -13,7 +13,7 @@ from rowlock.store.sql_context import SqlContext
 def try_key(conn: Connection, db: SqlContext, key: str) -> bool:
     """Try to take an advisory lock. Return False if any session holds it, including this one."""
     name = table_dialect(db).key_name(conn, key)
-    names: list[Any] = conn.info.setdefault(KEYS, [])
+    names: list[Any] = conn.info.setdefault(HELD_LOCKS_KEY, [])
     # The server would grant a lock twice to one session, which could then claim two records of one key (C6).
     if name in names or not table_dialect(db).try_key(conn, name):
         return False
@@ -21,27 +21,27 @@ def try_key(conn: Connection, db: SqlContext, key: str) -> bool:
     return True
 
 
-def free_last(conn: Connection, db: SqlContext, count: int = 1) -> None:
+def release_last_keys(conn: Connection, db: SqlContext, count: int = 1) -> None:
     """Release the `count` most recently acquired advisory locks."""
     for _ in range(count):
-        if not table_dialect(db).free_key(conn, conn.info[KEYS].pop()):
-            conn.info[IN_DOUBT] = True
+        if not table_dialect(db).free_key(conn, conn.info[HELD_LOCKS_KEY].pop()):
+            conn.info[IN_DOUBT_KEY] = True
 
 
 def release_keys(conn: Connection, db: SqlContext) -> bool:
     """Release all of the session's advisory locks. Return False if the server didn't confirm every release."""
-    names: list[Any] = conn.info.pop(KEYS, [])
-    is_known = IN_DOUBT not in conn.info
+    names: list[Any] = conn.info.pop(HELD_LOCKS_KEY, [])
+    is_confirmed = IN_DOUBT_KEY not in conn.info
     for name in reversed(names):
-        is_known = table_dialect(db).free_key(conn, name) and is_known
+        is_confirmed = table_dialect(db).free_key(conn, name) and is_confirmed
     if names:
         conn.commit()
-    return is_known
+    return is_confirmed
 
 
-KEYS = "rowlock_keys"
+HELD_LOCKS_KEY = "rowlock_keys"
 """The `Connection.info` key for the list of advisory locks that the session holds."""
 
 
-IN_DOUBT = "rowlock_in_doubt"
+IN_DOUBT_KEY = "rowlock_in_doubt"
 """The `info` key that is set if the server didn't confirm a lock release. The connection must then be closed."""

@@ -23,23 +23,23 @@ class CompiledStatement(NamedTuple):
 
     def run(self, conn: Connection, values: Mapping[str, Any]) -> CursorResult[Any]:
         """Run the statement with these values."""
-        every: Any = {**self.values, **values}
-        return conn.exec_driver_sql(self.text, every if self.names is None else tuple(every[n] for n in self.names))
+        params: Any = {**self.values, **values}
+        return conn.exec_driver_sql(self.text, params if self.names is None else tuple(params[n] for n in self.names))
 
 
 class Statements:
     """The compiled statements of one table queue."""
 
     def __init__(self) -> None:
-        self._made: dict[tuple[object, ...], CompiledStatement | None] = {}
+        self._cache: dict[tuple[object, ...], CompiledStatement | None] = {}
 
-    def get(self, conn: Connection, key: tuple[object, ...], make: Callable[[], Any]) -> CompiledStatement | None:
-        """Return the cached statement for `key`, or None if it can't be precompiled. `make` runs once per driver."""
+    def get(self, conn: Connection, key: tuple[object, ...], build: Callable[[], Any]) -> CompiledStatement | None:
+        """Return the cached statement for `key`, or None if it can't be precompiled. `build` runs once per driver."""
         schemas: Mapping[str | None, str | None] = conn.get_execution_options().get("schema_translate_map") or {}
         key = (conn.dialect.driver, tuple(schemas.items()), *key)
-        if key not in self._made:
-            self._made[key] = _compile(conn, make(), schemas)
-        return self._made[key]
+        if key not in self._cache:
+            self._cache[key] = _compile(conn, build(), schemas)
+        return self._cache[key]
 
 
 def literal(number: int) -> sa.ColumnElement[int]:
@@ -52,8 +52,10 @@ def _compile(conn: Connection, statement: Any, schemas: Mapping[str | None, str 
     compiled = statement.compile(
         dialect=dialect, schema_translate_map=dict(schemas) or None, render_schema_translate=bool(schemas)
     )
-    kinds = [column.type for column in getattr(statement, "selected_columns", ())]
-    if any(kind.dialect_impl(dialect).result_processor(dialect, None) is not None for kind in kinds):
+    column_types = [column.type for column in getattr(statement, "selected_columns", ())]
+    if any(
+        column_type.dialect_impl(dialect).result_processor(dialect, None) is not None for column_type in column_types
+    ):
         return None
     binds = compiled.binds.values()
     if any(bind.expanding or bind.type.dialect_impl(dialect).bind_processor(dialect) is not None for bind in binds):

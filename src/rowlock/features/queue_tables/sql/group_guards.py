@@ -24,7 +24,7 @@ def lock_rows(
     """Lock at most `limit` due rows, one per FIFO group. Append the group locks taken to `guards`."""
     if not queue.fifo or not db.dialect.has_server:
         return candidates.lock_due(conn, db, queue, limit, request)
-    taken: list[Any] = []
+    locked: list[Any] = []
     for candidate in candidates.candidates(conn, db, queue, request, more=limit):
         group = candidate.mutex_keys[-1]
         if group is not None:
@@ -33,10 +33,10 @@ def lock_rows(
                 continue
             guards.append(name)
         # With the group locked, recheck that this row is first and that no other row is running.
-        taken += candidates.lock(conn, db, queue, [candidate.id])
-        if len(taken) >= limit:
+        locked += candidates.lock(conn, db, queue, [candidate.id])
+        if len(locked) >= limit:
             break
-    return taken
+    return locked
 
 
 def group_key(queue: TableQueue, group: tuple[Any, ...]) -> str:
@@ -45,7 +45,7 @@ def group_key(queue: TableQueue, group: tuple[Any, ...]) -> str:
 
 
 @contextmanager
-def guarded(conn: Connection, db: SqlContext) -> Generator[list[Any]]:
+def releasing_guards(conn: Connection, db: SqlContext) -> Generator[list[Any]]:
     """Yield a list for a claim's group locks, and release them after its transaction."""
     guards: list[Any] = []
     try:

@@ -1,6 +1,6 @@
 """Settle rows that their handlers have written, for example to mark them as done or to delete them.
 
-A row that is no longer open keeps what the handler has made of it, whatever the attempt's outcome is.
+If a row is no longer open, the handler's change stays, whatever the attempt's outcome is.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ def open_ids(conn: Connection, db: SqlContext, settlements: Sequence[Settlement]
     return set(conn.scalars(sa.select(queue.id).where(by_ids_where(db, queue, ids, queue.open))))
 
 
-def made_by_handler(
+def changed_by_handler(
     conn: Connection, db: SqlContext, changed: Sequence[Settlement], find_held: FindHeld
 ) -> list[Settlement]:
-    """Return the settlements whose rows were changed in the handler's own transaction, which `conn` has.
+    """Return the settlements whose rows were changed in the handler's own transaction, which is open on `conn`.
 
     Another connection still sees such a row as it was claimed. If that one sees the change too, another worker may
     have run the row, or the application has cancelled it. The handler's writes must then be rolled back.
@@ -71,10 +71,12 @@ def release(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[A
     if (lease := queue.column("lease")) is not None:
         conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values({lease: None}))
     status = queue.column("status")
-    processed = queue.column("processed_at")
-    words = queue.description._definition.status_values
-    if status is not None and words is not None and processed is not None:
-        lacks_time = by_ids_where(db, queue, ids, [status == words.done, processed.is_(None)])
-        lacks_status = by_ids_where(db, queue, ids, [status == words.running, processed.is_not(None)])
-        conn.execute(sa.update(queue.table).where(lacks_status).values({status: words.done}))
-        conn.execute(sa.update(queue.table).where(lacks_time).values({processed: queue.in_ms(db, processed, 0)}))
+    processed_at = queue.column("processed_at")
+    statuses = queue.description._definition.status_values
+    if status is not None and statuses is not None and processed_at is not None:
+        lacks_time = by_ids_where(db, queue, ids, [status == statuses.done, processed_at.is_(None)])
+        lacks_status = by_ids_where(db, queue, ids, [status == statuses.running, processed_at.is_not(None)])
+        conn.execute(sa.update(queue.table).where(lacks_status).values({status: statuses.done}))
+        conn.execute(
+            sa.update(queue.table).where(lacks_time).values({processed_at: queue.now_plus_ms(db, processed_at, 0)})
+        )

@@ -10,11 +10,11 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql import candidates, own_writes, settle
-from rowlock.features.queue_tables.sql.advisory_keys import free_last, release_keys, try_key
+from rowlock.features.queue_tables.sql.advisory_keys import release_keys, release_last_keys, try_key
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import group_key
-from rowlock.features.queue_tables.sql.settle import moved
+from rowlock.features.queue_tables.sql.settle import dead_letter_exhausted
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.protocols import ClaimRequest
@@ -42,9 +42,9 @@ class LockedTable:
         """
         queue = self.queue
         attempt = self.queue.column("attempt")
-        number = (sa.null() if attempt is None else attempt).label("rl_attempt")
+        attempt_column = (sa.null() if attempt is None else attempt).label("rl_attempt")
         ids = [record.id for record in records]
-        statement = sa.select(queue.id.label("rl_id"), number).where(
+        statement = sa.select(queue.id.label("rl_id"), attempt_column).where(
             candidates.by_ids_where(db, queue, ids, queue.open)
         )
         rows = {row.rl_id: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
@@ -67,7 +67,7 @@ class RowLockedRows(LockedTable):
         """Lock at most `limit` due rows. If there are any, leave the transaction open."""
         queue = self.queue
         rows = (
-            self._heads(conn, db, limit, request)
+            self._lock_heads(conn, db, limit, request)
             if queue.fifo
             else candidates.lock_due(conn, db, queue, limit, request)
         )
@@ -78,23 +78,23 @@ class RowLockedRows(LockedTable):
         now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
 
-    def _heads(self, conn: Connection, db: SqlContext, limit: int, request: ClaimRequest) -> list[Any]:
+    def _lock_heads(self, conn: Connection, db: SqlContext, limit: int, request: ClaimRequest) -> list[Any]:
         """Lock the first row of each FIFO group, and hold the group's advisory lock with it."""
-        taken: list[Any] = []
+        locked: list[Any] = []
         for candidate in candidates.candidates(conn, db, self.queue, request, more=limit):
             group = candidate.mutex_keys[-1]
-            if group is not None and not self._guard(conn, db, group_key(self.queue, group)):
+            if group is not None and not self._try_lock_group(conn, db, group_key(self.queue, group)):
                 continue
             rows = candidates.lock(conn, db, self.queue, [candidate.id])
             if not rows and group is not None and not db.pooler:
-                free_last(conn, db)
-            taken += rows
-            if len(taken) >= limit:
+                release_last_keys(conn, db)
+            locked += rows
+            if len(locked) >= limit:
                 break
-        return taken
+        return locked
 
     @staticmethod
-    def _guard(conn: Connection, db: SqlContext, key: str) -> bool:
+    def _try_lock_group(conn: Connection, db: SqlContext, key: str) -> bool:
         if db.pooler:  # use a transaction-level lock, because the pooler may switch sessions
             return table_dialect(db).try_guard(conn, table_dialect(db).key_name(conn, key))
         return try_key(conn, db, key)
@@ -108,6 +108,6 @@ class RowLockedRows(LockedTable):
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[MovedJob]:
         """Move rows without attempts left to the dead letter, and commit."""
-        found = moved(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))
+        moved = dead_letter_exhausted(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))
         conn.commit()
-        return found
+        return moved

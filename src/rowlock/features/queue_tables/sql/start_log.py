@@ -18,34 +18,37 @@ from rowlock.model.attempts.suspects import Suspicion, suspicion
 from rowlock.store.dialects.base import digest
 from rowlock.store.sql_context import SqlContext
 
-SHOWN = 255
+MAX_TEXT_CHARS = 255
+"""`source` and `row_id` are cut to this length. An entry is identified by `place`, a hash of their full values."""
 
 
 def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> None:
     """Log a start for these records."""
     places = {id_: _place(source, id_) for id_ in ids}
     rows = [
-        {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
+        {"place": place, "source": source[:MAX_TEXT_CHARS], "row_id": str(id_)[:MAX_TEXT_CHARS]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
     now = db.dialect.now(db)
     values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
     params = {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}
     insert = f"INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at) VALUES {values}"
-    conn.execute(text(f"{insert} {table_dialect(db).or_count_start(now)}"), params | db.now_params())
+    conn.execute(text(f"{insert} {table_dialect(db).increment_starts_clause(now)}"), params | db.now_params())
 
 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Delete the entries of finished records, in the transaction that settles them."""
     if ids:
-        _run(conn, "DELETE FROM rowlock_row_start WHERE place IN ({places})", source, ids)
+        _execute_for_ids(conn, "DELETE FROM rowlock_row_start WHERE place IN ({places})", source, ids)
 
 
 def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Decrement each record's start count, because this attempt didn't crash."""
-    first = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
-    if ids and _run(conn, first, source, ids).rowcount < len(ids):
-        _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
+    delete_single_starts = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
+    if ids and _execute_for_ids(conn, delete_single_starts, source, ids).rowcount < len(ids):
+        _execute_for_ids(
+            conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids
+        )
 
 
 def counts(conn: Connection, _db: SqlContext, source: str, ids: Collection[Any]) -> dict[Any, int]:
@@ -53,8 +56,8 @@ def counts(conn: Connection, _db: SqlContext, source: str, ids: Collection[Any])
     if not ids:
         return {}
     places = {_place(source, id_): id_ for id_ in ids}
-    found = _run(conn, "SELECT place, starts FROM rowlock_row_start WHERE place IN ({places})", source, ids)
-    return {places[row.place]: row.starts for row in found}
+    rows = _execute_for_ids(conn, "SELECT place, starts FROM rowlock_row_start WHERE place IN ({places})", source, ids)
+    return {places[row.place]: row.starts for row in rows}
 
 
 def suspicions(
@@ -77,7 +80,7 @@ def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequen
         record_starts(conn, db, source, ended)
 
 
-def _run(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> CursorResult[Any]:
+def _execute_for_ids(conn: Connection, statement: str, source: str, ids: Collection[Any]) -> CursorResult[Any]:
     values = {f"place{n}": place for n, place in enumerate(sorted(_place(source, id_) for id_ in ids))}
     return conn.execute(text(statement.format(places=", ".join(f":{name}" for name in values))), values)
 

@@ -36,39 +36,43 @@ def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
 
 def unit_of(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
     """Return the time precision that both the database column and its SQLAlchemy type support."""
-    by_type = _by_type(conn, db, column)
-    return max(by_type, _by_server(conn, column)) if db.dialect.has_server else by_type
+    type_unit = _unit_of_type(conn, db, column)
+    return max(type_unit, _unit_in_database(conn, column)) if db.dialect.has_server else type_unit
 
 
 def rounded_up(at: datetime, unit: timedelta) -> datetime:
     """Round a time up to a multiple of `unit`."""
-    rest = (at - datetime.min.replace(tzinfo=at.tzinfo)) % unit
-    return at if not rest else at + unit - rest
+    remainder = (at - datetime.min.replace(tzinfo=at.tzinfo)) % unit
+    return at if not remainder else at + unit - remainder
 
 
-def _by_server(conn: Connection, column: Column[Any]) -> timedelta:
-    for found in sa.inspect(conn).get_columns(column.table.name, schema=conn.schema_for_object(column.table)):
-        if found["name"] == column.name:
-            kind: Any = found["type"]
-            if not isinstance(kind, sa.DateTime):
+def _unit_in_database(conn: Connection, column: Column[Any]) -> timedelta:
+    for live_column in sa.inspect(conn).get_columns(column.table.name, schema=conn.schema_for_object(column.table)):
+        if live_column["name"] == column.name:
+            column_type: Any = live_column["type"]
+            if not isinstance(column_type, sa.DateTime):
                 return MICROSECOND
-            digits = getattr(kind, "fsp", None) if hasattr(kind, "fsp") else getattr(kind, "precision", 6)
+            digits = (
+                getattr(column_type, "fsp", None)
+                if hasattr(column_type, "fsp")
+                else getattr(column_type, "precision", 6)
+            )
             if digits is None:  # the default is 0 digits on MySQL, and 6 on PostgreSQL
-                digits = 0 if hasattr(kind, "fsp") else 6
+                digits = 0 if hasattr(column_type, "fsp") else 6
             return timedelta(microseconds=10 ** (6 - min(6, int(digits))))
     return MICROSECOND
 
 
-def _by_type(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
+def _unit_of_type(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
     """Return the finest precision at which a sample time round-trips through the column's type."""
-    kind: Any = column.type.dialect_impl(conn.dialect)
-    to = kind.bind_processor(conn.dialect)
-    back = kind.result_processor(conn.dialect, None)
+    column_type: Any = column.type.dialect_impl(conn.dialect)
+    to_db = column_type.bind_processor(conn.dialect)
+    from_db = column_type.result_processor(conn.dialect, None)
     for unit, sample in _SAMPLES.items():
         value: Any = db.dialect.time_zones.accepted(column, sample)
         try:
-            value = value if to is None else to(value)
-            value = value if back is None else back(value)
+            value = value if to_db is None else to_db(value)
+            value = value if from_db is None else from_db(value)
         except Exception:  # noqa: BLE001 - a user's own column type may need a real driver
             return MICROSECOND
         if aware(value) == sample:

@@ -21,18 +21,18 @@ from rowlock.store.sql_context import SqlContext, savepoint
 def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlContext, max_rows: int) -> list[str]:
     """Return the ids of the unreadable rows among the first `max_rows` unfinished ones, formatted for a message."""
     queue = TableQueue(db, subscription, Timing(0, 0))
-    found = list[str]()
+    unreadable = list[str]()
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
             ids = read_ids(conn, queue, sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows))
-            found += sorted(map(short_repr, queue.unreadable_ids))
+            unreadable += sorted(map(short_repr, queue.unreadable_ids))
             for page in batched(ids, MAX_CHECKED):
                 rows = read(conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id))
-                found += [short_repr(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
+                unreadable += [short_repr(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
     except DBAPIError as error:  # the diagnosis reports a table that can't be read
         if error.connection_invalidated:
             raise
-    return found
+    return unreadable
 
 
 def _is_readable(conn: Connection, queue: TableQueue, row: Any) -> bool:
