@@ -10,8 +10,8 @@ from typing import Any
 
 def imported_class(module: str, names: Iterable[str]) -> type | None:
     """Return the class that these attributes lead to. Return None if there is none, or the module isn't imported."""
-    found: Any = sys.modules.get(module)
+    value: Any = sys.modules.get(module)
     for name in names:
-        found = inspect.getattr_static(found, name, None)  # a module's `__getattr__` may import
-    kind: Any = type(found)  # pyright: ignore[reportUnknownVariableType]  # it can be any object
-    return found if issubclass(kind, type) else None  # `isinstance` would evaluate a lazy object
+        value = inspect.getattr_static(value, name, None)  # a module's `__getattr__` may import
+    kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]  # it can be any object
+    return value if issubclass(kind, type) else None  # `isinstance` would evaluate a lazy object

@@ -69,15 +69,15 @@ def _names(cls: type, localns: Mapping[str, Any] | None) -> dict[str, Any]:
     return names
 
 
-def _bind(tp: Any, found: dict[type, dict[Any, Any]]) -> None:
+def _bind(tp: Any, bindings: dict[type, dict[Any, Any]]) -> None:
     """Collect the type arguments that `tp` gives to the type variables of its class and bases."""
     cls: Any = get_origin(tp) or tp
-    if not isinstance(cls, type) or cls in found:
+    if not isinstance(cls, type) or cls in bindings:
         return
-    found[cls] = dict(zip(getattr(cls, "__parameters__", ()), get_args(tp), strict=False))
+    bindings[cls] = dict(zip(getattr(cls, "__parameters__", ()), get_args(tp), strict=False))
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         if get_origin(base) not in (Generic, Protocol):  # Generic and Protocol only declare type variables
-            _bind(_substitute(base, found[cls]), found)
+            _bind(_substitute(base, bindings[cls]), bindings)
 
 
 def _binding_of(name: str, cls: type, bindings: dict[type, dict[Any, Any]]) -> dict[Any, Any]:

@@ -33,12 +33,12 @@ def read_parameters(
         if parameter.annotation is parameter.empty:
             return parameter.empty
         try:
-            found = resolve_annotation(function, parameter.name, parameter.annotation, names, job=job)
+            annotation = resolve_annotation(function, parameter.name, parameter.annotation, names, job=job)
         except DeclarationError as error:
             if only is None or _lacks_one_of(only, error):
                 raise
             return parameter.empty
-        return found if only is None or any(is_annotated_as(cls, found) for cls in only) else parameter.empty
+        return annotation if only is None or any(is_annotated_as(cls, annotation) for cls in only) else parameter.empty
 
     return [each.replace(annotation=annotation_of(each)) for each in signature_of(handler).parameters.values()]
 
@@ -112,15 +112,15 @@ def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, A
 
     The namespace has the local variables at the declaration, and the handler's closure variables.
     """
-    found = dict(local_names)
+    namespace = dict(local_names)
     function = inspect.unwrap(handler) if callable(handler) else handler
     if isinstance(function, types.FunctionType):
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             try:
-                found[name] = cell.cell_contents
+                namespace[name] = cell.cell_contents
             except ValueError:  # the closure variable isn't assigned yet
                 continue
-    return found
+    return namespace
 
 
 def require_function(handler: object, *, job: str) -> types.FunctionType:

@@ -199,12 +199,12 @@ def _read_secret(node: Node, make: type[Url]) -> Url:
     where = f"{node.origin}: {node.path}"
     if isinstance(node.value, str) and _is_line(node.value):
         return make(where, text=str(node.value))
-    found = {
+    references = {
         name: (_read_variable if name == "env" else _read_path)(item) for name, item in _known(node, ["env", "file"])
     }
-    if len(found) != 1:
+    if len(references) != 1:
         node.refuse(f'a {make.what}, {{"env": "NAME"}} or {{"file": "/run/…"}}')
-    return make(where, **found)
+    return make(where, **references)
 
 
 def _read_variable(node: Node) -> str:
@@ -249,12 +249,12 @@ def read_file(path: str | Path) -> object:
 
 
 def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    found: dict[str, object] = {}
+    members: dict[str, object] = {}
     for name, value in pairs:
-        if name in found:  # `json` alone would silently keep the last one
+        if name in members:  # `json` alone would silently keep the last one
             raise ValueError(f"{name[:60]!r} appears twice in the same object")
-        found[name] = value
-    return found
+        members[name] = value
+    return members
 
 
 def _refuse_constant(name: str) -> NoReturn:
