@@ -28,7 +28,7 @@ from rowlock import adapters
 from rowlock.celery import checks, internals, results, settings, transport
 from rowlock.celery.chords import stuck_chords
 from rowlock.celery.control import Control
-from rowlock.celery.message import Stored
+from rowlock.celery.message import TaskPayload
 from rowlock.celery.move import move, stranded
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
@@ -137,7 +137,7 @@ class Adapter:
             own = {what: limit for what, limit in limits.items() if limit != default}
             checks.warn_of_long_limits(self.jobs, {"task_time_limit": default, **own})
 
-    def _run(self, ctx: rowlock.Context, stored: Stored) -> object:
+    def _run(self, ctx: rowlock.Context, stored: TaskPayload) -> object:
         return self.runner.run(ctx, stored)
 
 

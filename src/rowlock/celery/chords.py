@@ -9,7 +9,7 @@ from typing import Any, cast
 from celery.result import result_from_tuple
 
 from rowlock import App, adapters
-from rowlock.celery.message import Stored
+from rowlock.celery.message import TaskPayload
 from rowlock.types import Problem, ProblemKind
 
 UNLOCK = "celery.chord_unlock"
@@ -27,7 +27,7 @@ def stuck_chords(celery: Any, app: App, database: str) -> Iterator[Problem]:
     ]
     for id, check in {(each.key or "").rpartition(":")[0]: each for each in checks}.items():
         with suppress(Exception):  # a result backend that fails must not hide the rest of the status
-            stored = Stored.parse(app.jobs.payload(check.id, database=database))
+            stored = TaskPayload.parse(app.jobs.payload(check.id, database=database))
             if stored.message["headers"].get("retries", 0) < MIN_CHECKS:
                 continue
             request = stored.request(celery, UNLOCK, queue=check.queue, hostname="")

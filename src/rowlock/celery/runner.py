@@ -23,12 +23,12 @@ from celery.exceptions import WorkerLostError
 
 from rowlock import Context, Dead, Drop, Outcome, Snooze, adapters
 from rowlock.adapters import Discarded, HostedAttempt, Lost, NotReceivedError, Retried, cover_time_limit, log
-from rowlock.celery.message import Stored, hostname
+from rowlock.celery.message import TaskPayload, hostname
 from rowlock.celery.publisher import Publisher, Unsent, key_from
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.sidecar import Delivery, Sidecar
 from rowlock.celery.task_jobs import REPEATABLE, TaskJob, TaskJobs
-from rowlock.celery.tracing import Ended, traced
+from rowlock.celery.tracing import TaskOutcome, traced
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
 
 PAUSE_S = 1.0
@@ -51,7 +51,7 @@ class Runner:
         self._hostname = hostname()
         log.logger.addFilter(_is_new)
 
-    def run(self, ctx: Context, stored: Stored) -> Outcome | None:
+    def run(self, ctx: Context, stored: TaskPayload) -> Outcome | None:
         """Run the task, and return the job's outcome. Raises the exception of a task that has failed for good."""
         celery = self._jobs.celery
         own = self._jobs[ctx.job]
@@ -89,7 +89,7 @@ class Runner:
         except Unsent as unsent:
             raise HandlerKilled(str(unsent)) from None
 
-    def _outcome(self, ended: Ended, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
+    def _outcome(self, ended: TaskOutcome, own: TaskJob, stored: TaskPayload, request: Any) -> Outcome | None:
         error = None if ended.error is None else ended.error.exception()
         match ended.how:
             case "succeeded":
@@ -117,7 +117,7 @@ class Runner:
             case "postponed":
                 return Snooze(PAUSE_S)
 
-    def _instead_of_start(self, ctx: Context, own: TaskJob, stored: Stored, request: Any) -> Outcome | None:
+    def _instead_of_start(self, ctx: Context, own: TaskJob, stored: TaskPayload, request: Any) -> Outcome | None:
         """Return the job's outcome if the task must not start."""
         if stored.message.get("by_name") and (own.job.limit or "lock" in own.options):
             return self._publisher.send_again(own, stored, request)  # its sender didn't know the lock or the limit
@@ -174,7 +174,7 @@ class Runner:
             backend.on_chord_part_return(context, states.SUCCESS, backend.get_result(request.id))
         return True
 
-    def _trace(self, request: Any, attempt: HostedAttempt) -> Ended:
+    def _trace(self, request: Any, attempt: HostedAttempt) -> TaskOutcome:
         def call() -> tuple[bool, Any, float]:
             # Through the module, because Sentry replaces this function.
             tracer = trace.build_tracer(request.type, request.task, hostname=self._hostname, app=request.app)
@@ -185,7 +185,7 @@ class Runner:
             # A test's transaction is the only one, so a retry would be rolled back with the task's writes.
             result, ended = traced(self._publisher, attempt, str(request.id), call, defers=True)
         except (SystemExit, KeyboardInterrupt) as error:
-            return Ended("crashed", f"the task raised {type(error).__name__}")
+            return TaskOutcome("crashed", f"the task raised {type(error).__name__}")
         if ended.how == "rejected":
             request.on_failure(result if isinstance(result, ExceptionInfo) else result[1], return_ok=True)
         return ended

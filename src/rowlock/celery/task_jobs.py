@@ -14,7 +14,7 @@ from typing import Any
 from celery.utils.time import rate
 
 from rowlock import App, Context, Job, adapters
-from rowlock.celery.message import Stored
+from rowlock.celery.message import TaskPayload
 from rowlock.errors import ArgumentError, DeclarationError
 
 COMMAND = "celery worker"
@@ -69,7 +69,7 @@ class TaskJob:
 class TaskJobs:
     """The jobs of a Celery application. Each is declared on first use, and all of them before a worker starts."""
 
-    def __init__(self, celery: Any, app: App, run: Callable[[Context, Stored], object]) -> None:
+    def __init__(self, celery: Any, app: App, run: Callable[[Context, TaskPayload], object]) -> None:
         self.celery = celery
         self.app = app
         self._run = run
@@ -138,7 +138,7 @@ class TaskJobs:
     def _declare(self, task: Any) -> TaskJob:
         @wraps(task_arguments)
         def handler(ctx: Context, args: list[Any], kwargs: dict[str, Any], message: dict[str, Any]) -> object:
-            return self._run(ctx, Stored(args, kwargs, message))
+            return self._run(ctx, TaskPayload(args, kwargs, message))
 
         options = _options_of(task)
         repeats = task.acks_late or task.name in REPEATABLE

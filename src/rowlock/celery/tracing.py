@@ -28,7 +28,7 @@ bootsteps: dict[int, Any] = {}
 """The running bootsteps by id. Celery's `current_app` would lead to the last application that a task has created."""
 
 
-class Ended(NamedTuple):
+class TaskOutcome(NamedTuple):
     """How a task has ended. It is "lost" if Celery has reported the end of its process, and "crashed" if nobody has."""
 
     how: How
@@ -59,7 +59,7 @@ def in_pool(
 
 def traced(
     publisher: Publisher, attempt: HostedAttempt, task_id: str, trace: Callable[[], Any], **options: Any
-) -> tuple[Any, Ended]:
+) -> tuple[Any, TaskOutcome]:
     """Call `trace`, which returns Celery's `(failed, value, runtime)`. Return that, and how the task has ended.
 
     If the tracer itself raises, the first is an `ExceptionInfo`. If a message couldn't be stored in time, it is None.
@@ -80,9 +80,9 @@ def traced(
             follow_ups = sender.deferred or ()
             sender.deferred = None
     except Unsent as unsent:
-        return None, Ended("crashed", str(unsent))
+        return None, TaskOutcome("crashed", str(unsent))
     except Exception as refusal:  # noqa: BLE001 - it becomes the job's error
-        return result, Ended("failed", error=portable(refusal), follow_ups=follow_ups)
+        return result, TaskOutcome("failed", error=portable(refusal), follow_ups=follow_ups)
     finally:
         _raised.reset(token)
     is_logged = task_id in raised and logging.getLogger("celery.app.trace").isEnabledFor(logging.ERROR)
@@ -95,17 +95,17 @@ def exception_of(info: Any) -> BaseException:
     return error.exc if type(error).__name__ == "ExceptionWithTraceback" else error
 
 
-def _ended(sender: Sender, error: Any) -> Ended:
+def _ended(sender: Sender, error: Any) -> TaskOutcome:
     if sender.retry is not None:  # it runs again, whatever has happened since
         cause = error.exc if isinstance(error, Retry) else error
-        return Ended("retried", error=None if cause is None else portable(cause), retry=sender.retry)
+        return TaskOutcome("retried", error=None if cause is None else portable(cause), retry=sender.retry)
     if error is None:
-        return Ended("succeeded")
+        return TaskOutcome("succeeded")
     if isinstance(error, Ignore) or (isinstance(error, Retry) and sender.sent):
-        return Ended("ignored")
+        return TaskOutcome("ignored")
     if isinstance(error, Reject):
-        return Ended("requeued" if error.requeue else "rejected", "the task raised Reject")
-    return Ended("failed", error=portable(error))
+        return TaskOutcome("requeued" if error.requeue else "rejected", "the task raised Reject")
+    return TaskOutcome("failed", error=portable(error))
 
 
 def portable(error: BaseException) -> PortableError:

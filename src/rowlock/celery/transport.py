@@ -16,7 +16,7 @@ from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.sidecar import WATCH_S
-from rowlock.celery.tracing import Ended
+from rowlock.celery.tracing import TaskOutcome
 from rowlock.errors import ArgumentError, NotMigrated
 
 NAME = "rowlock"
@@ -104,13 +104,13 @@ class Channel(virtual.Channel):
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Finish the job of a task that the worker has discarded, for example because it has expired."""
         if bootstep := self.connection.adapter.bootstep:
-            bootstep.discard(delivery_tag, Ended("discarded"))
+            bootstep.discard(delivery_tag, TaskOutcome("discarded"))
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """End the job of a task that the worker can't start."""
         if bootstep := self.connection.adapter.bootstep:
             reason = "Celery's worker rejected the message, and its log says why"
-            bootstep.discard(delivery_tag, Ended("postponed" if requeue else "rejected", reason))
+            bootstep.discard(delivery_tag, TaskOutcome("postponed" if requeue else "rejected", reason))
 
     def _length(self, queue: str | None) -> int:
         try:
@@ -134,13 +134,13 @@ class Channel(virtual.Channel):
             return routing_key
         for queue in list(self._publisher.jobs.celery.amqp.queues.values()):
             queue(self).declare()
-        found = set(self._lookup(exchange, routing_key))
-        if len(found) != 1:
+        queues = set(self._lookup(exchange, routing_key))
+        if len(queues) != 1:
             raise ArgumentError(
-                f"The exchange {exchange!r} routes the key {routing_key!r} to {len(found)} queues, but a job needs "
+                f"The exchange {exchange!r} routes the key {routing_key!r} to {len(queues)} queues, but a job needs "
                 "exactly one. Pass queue=, or change task_queues."
             )
-        return str(found.pop())
+        return str(queues.pop())
 
 
 class Transport(virtual.Transport):
