@@ -40,9 +40,9 @@ class StoredError(TaskError):
         """The exception's class. Raises ValueError if this process hasn't imported it."""
         parts = self.exception_class_path.split(".")
         for split in range(len(parts) - 1, 0, -1):
-            found = imported_class(".".join(parts[:split]), parts[split:])
-            if found is not None and issubclass(found, BaseException):
-                return found
+            cls = imported_class(".".join(parts[:split]), parts[split:])
+            if cls is not None and issubclass(cls, BaseException):
+                return cls
         raise ValueError(
             f"{self.exception_class_path!r} does not reference a valid exception. Its module may not be imported yet."
         )

@@ -94,8 +94,8 @@ def enqueued(task: Any) -> list[Any]:
     Raises:
         KitError: `task` is something else, or this isn't called by a test.
     """
-    found = job_matching.read_enqueued(_database(), _job_of(task))
-    return found if isinstance(task, Job) else [get_app().task_result(each.record.id) for each in found]
+    calls = job_matching.read_enqueued(_database(), _job_of(task))
+    return calls if isinstance(task, Job) else [get_app().task_result(each.record.id) for each in calls]
 
 
 adrain = sync_to_async(drain)
@@ -117,6 +117,6 @@ def _database() -> SharedDatabase:
 def _job_of(task: Any) -> Job[Any, Any]:
     if isinstance(task, Job):
         return task
-    if (found := get_app().find_task(getattr(task, "module_path", ""))) is None:
+    if (task_job := get_app().find_task(getattr(task, "module_path", ""))) is None:
         raise ArgumentError(f"{task!r} is neither a task nor a job. Pass a function that is decorated with @task.")
-    return found.job
+    return task_job.job
