@@ -92,7 +92,7 @@ def test_every_filter_selects_the_same_job_everywhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # contract: O1 O2
     app = app_factory()
-    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: app)
     ada = Visitor(app.dashboard(authorize=by_name))
     for name in FILTERS:
         id, value = add_jobs(table, name), SAMPLES[name][0]
@@ -177,7 +177,7 @@ def test_an_empty_value_widens_no_command_and_no_page(
 ) -> None:  # contract: O2
     app = app_factory()
     id = app.declare("a", max_attempts=1, timeout=1).using(key="k").enqueue().id
-    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: app)
     ada = Visitor(app.dashboard(authorize=by_name))
     for name, each in FILTERS.items():
         query = {"action": "cancel", "state": "pending", "job": "a"} | {name: ""}

@@ -82,7 +82,7 @@ def test_a_cancel_says_that_a_successor_still_runs(
         return Retry(delay="6h")
 
     app = app_factory(jobs)
-    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: app)
     ada = Visitor(app.dashboard(authorize=by_name))
     with TestApp(app) as t, commands(capsys, tmp_path) as cli:
         plain = flaky.enqueue().id

@@ -77,8 +77,8 @@ def ada(shop: Shop) -> Visitor:
 def cli(
     shop: Shop, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Any]:
-    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: shop.t.app)
-    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: shop.t.app)
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: shop.t.app)
+    monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: shop.t.app)
     with commands(capsys, tmp_path) as run:
         yield run
 

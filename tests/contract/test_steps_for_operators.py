@@ -43,7 +43,7 @@ def test_steps_are_shown_and_signals_are_sent(
         ctx.wait_signal("reviewed", review, timeout="3d")
 
     app = app_factory(jobs)
-    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: app)
     with TestApp(app) as t, commands(capsys, tmp_path) as cli:
         id = order.enqueue().id
         t.drain()
@@ -90,7 +90,7 @@ def test_the_page_of_a_job_shows_its_state_and_sends_a_signal(
         ctx.step("divide", divmod, 1, parts)
 
     app = app_factory(jobs)
-    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: app)
     with TestApp(app, allow_failures=True) as t, commands(capsys, tmp_path) as cli:
         id = order.enqueue().id
         path = f"/jobs/{id}"
@@ -181,7 +181,7 @@ def test_a_signal_that_doesnt_fit_is_discarded_alone(
         ctx.continue_as_new()
 
     app = app_factory(jobs)
-    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: app)
     with (
         TestApp(app, engine=app.databases["default"].engine(), allow_failures=True) as t,
         commands(capsys, tmp_path) as cli,
@@ -236,8 +236,8 @@ def test_a_job_that_waits_is_called_waiting_everywhere(
     app = app_factory(jobs)
     app.on("settled")(AttemptLog())
     caplog.set_level("INFO", "rowlock")
-    monkeypatch.setattr("rowlock.cli.jobs.application_for", lambda *_: app)
-    monkeypatch.setattr("rowlock.cli.schemas.application", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: app)
+    monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: app)
     waits = {
         "signal": "signal 'review'",
         "sleep": "the end of sleep 'rest'",

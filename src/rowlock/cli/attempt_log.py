@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
 
 
-MAX_LINES = 50
+MAX_LINES_PER_S = 50
 """The maximum number of attempt log lines per second."""
-_ENDS = {
+_PHRASES = {
     "succeeded": "succeeded",
     "drop": "succeeded with nothing to do",
     "retry": "asked for another attempt",
@@ -36,37 +36,38 @@ class AttemptLog:
     """A `settled` listener that logs each finished attempt. Beyond 50 per second, it logs a summary."""
 
     def __init__(self) -> None:
-        self._until = 0.0
-        self._lines = 0
-        self._others: Counter[str] = Counter()
+        self._window_ends_at = 0.0
+        self._lines_in_window = 0
+        self._omitted: Counter[str] = Counter()
 
     def __call__(self, event: Event) -> None:
         """Log the finished attempt, or only count it if the log's rate limit is reached."""
         if event.outcome == "interrupted" and event.seconds is None:  # the handler never started
             return
-        end = "wait" if event.waits_for and event.outcome == "snooze" else event.outcome or ""
-        if (now := monotonic()) >= self._until:
-            self.sum_up()
-            self._until = now + 1
-            self._lines = 0
-        self._lines += 1
-        if self._lines > MAX_LINES:
-            if not self._others:
-                asyncio.get_running_loop().call_later(self._until - now, self.sum_up)
-            self._others[end] += 1
+        outcome = "wait" if event.waits_for and event.outcome == "snooze" else event.outcome or ""
+        if (now := monotonic()) >= self._window_ends_at:
+            self.log_omitted()
+            self._window_ends_at = now + 1
+            self._lines_in_window = 0
+        self._lines_in_window += 1
+        if self._lines_in_window > MAX_LINES_PER_S:
+            if not self._omitted:
+                asyncio.get_running_loop().call_later(self._window_ends_at - now, self.log_omitted)
+            self._omitted[outcome] += 1
             return
-        after = "after running for" if event.outcome in ("retry", "snooze") else "after"  # it isn't their delay
-        took = "" if event.seconds is None else f" {after} {event.seconds:.3f} s"
-        waiting = f"waiting for {event.waits_for}" if end == "wait" else "compensating"
+        # For a retry or a snooze, a plain "after 2 s" would read like the delay.
+        preposition = "after running for" if event.outcome in ("retry", "snooze") else "after"
+        duration_text = "" if event.seconds is None else f" {preposition} {event.seconds:.3f} s"
+        waiting = f"waiting for {event.waits_for}" if outcome == "wait" else "compensating"
         state = waiting if event.waits_for else event.state
-        now_is = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
-        ended = f"{f'attempt {event.attempt}' if event.attempt else 'it'} {_ENDS.get(end, end)}"
+        state_text = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
+        outcome_text = f"{f'attempt {event.attempt}' if event.attempt else 'it'} {_PHRASES.get(outcome, outcome)}"
         log.info(
             "%s: %s%s%s",
             job_label(event.id, event.job, event.database, event.is_row),
-            "expired before its next attempt" if event.outcome == "expired" else ended,
-            took,
-            now_is,
+            "expired before its next attempt" if event.outcome == "expired" else outcome_text,
+            duration_text,
+            state_text,
             extra={
                 **job_fields(event.id, event.job, event.database, event.attempt_id, event.is_row),
                 "attempt": event.attempt,
@@ -75,9 +76,11 @@ class AttemptLog:
             },
         )
 
-    def sum_up(self) -> None:
+    def log_omitted(self) -> None:
         """Log how many attempts were omitted because of the log's rate limit."""
-        if self._others:
-            ends = ", ".join(f"{number:,} {_ENDS.get(end, end)}" for end, number in self._others.most_common())
-            log.info("%s more attempts ended: %s", f"{self._others.total():,}", ends)
-            self._others.clear()
+        if self._omitted:
+            summary = ", ".join(
+                f"{number:,} {_PHRASES.get(outcome, outcome)}" for outcome, number in self._omitted.most_common()
+            )
+            log.info("%s more attempts ended: %s", f"{self._omitted.total():,}", summary)
+            self._omitted.clear()

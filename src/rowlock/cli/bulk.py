@@ -12,7 +12,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.error_exit import CommandError, exit_on_error
-from rowlock.cli.jobs import note_unknown
+from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
     from rowlock.store.admin.bulk import BulkResult
 
-PROGRESS_STEP = 2_000
+PROGRESS_EVERY_JOBS = 2_000
 """The number of changed jobs between two progress lines."""
 
-One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
+OptionalId = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
 MaxOption = Annotated[
     int | None,
     typer.Option("--limit", min=1, max=MAX_ID, help="Change at most this many jobs, oldest first.", show_default=False),
@@ -35,13 +35,13 @@ Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs th
 Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
-_FORCE = (
+_FORCE_HELP = (
     "For replay, also retry the failed step that `jobs explain` names. For cancel, interrupt a step. For cancel, purge "
     "and --restart, drop a saga's compensations."
 )
-Force = Annotated[bool, typer.Option("--force", help=_FORCE)]
+Force = Annotated[bool, typer.Option("--force", help=_FORCE_HELP)]
 To = Annotated[int, typer.Option("--to", min=0, max=PRIORITY_MAX, help="The new priority. Smaller runs first.")]
-_OWN_OPTIONS = {
+_VERBS_BY_OPTION = {
     "runnable": {"replay"},
     "restart": {"replay"},
     "force": {"replay", "purge", "cancel"},
@@ -52,13 +52,13 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
-def _command(verb: str, done: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. `done` is its participle, for messages."""
+def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]:
+    """Create the command for `verb`. Its messages use `participle`, such as "replayed"."""
 
     @exit_on_error
     @with_filters
     def change(
-        record: One = None,
+        record: OptionalId = None,
         app: Application = None,
         to: To = ...,  # pyright: ignore[reportArgumentType]  # for Typer, this default means required
         runnable: Runnable = False,
@@ -73,7 +73,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         json: Json = False,
         **filter: Any,
     ) -> None:
-        id, app = named(record, app)
+        id, app = parse_id_and_app(record, app)
         _check_selection(id, filter, limit, runnable=runnable)
         with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
             _check_scope(scope, id, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
@@ -82,36 +82,36 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
                 method = partial(method, runnable=runnable, restart=restart)
             if verb == "prioritize":
                 method = partial(method, to=to)
-            by_filter = id is None
-            selection = filter if by_filter else {"id": id}
+            is_by_filter = id is None
+            selection = filter if is_by_filter else {"id": id}
             run = partial(method, by=by, detached=True, force=force, **selection)
 
-            if not by_filter and verb == "cancel":  # this returns the job's new state, and no counts
+            if not is_by_filter and verb == "cancel":  # this returns the job's new state, and no counts
                 _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
-                _print_one(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
+                _print_cancel_result(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
                 return
 
             can_drop_compensations = restart or verb in {"purge", "cancel"}
-            if by_filter and can_drop_compensations and not force:
+            if is_by_filter and can_drop_compensations and not force:
                 _note_protected(scope, partial(run, dry_run=True))
             if dry_run:
-                results = _in_each(scope, partial(run, dry_run=True), limit, done=None)
-            elif by_filter and not yes:
-                results = _after_asking(scope, run, limit, verb, done)
+                results = _change_each_schema(scope, partial(run, dry_run=True), limit, participle=None)
+            elif is_by_filter and not yes:
+                results = _confirm_and_change(scope, run, limit, verb, participle)
             else:
-                results = _in_each(scope, partial(run, dry_run=False), limit, done)
-            if by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
-                note_unknown(loaded_app, filter.get("job"))
-            _print_result(scope, results, done, dry_run=dry_run, json=json)
+                results = _change_each_schema(scope, partial(run, dry_run=False), limit, participle)
+            if is_by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
+                warn_if_unknown_job(loaded_app, filter.get("job"))
+            _print_result(scope, results, participle, dry_run=dry_run, json=json)
 
     signature = evaluate_signature(change)  # Typer reads the options from it
-    parameters = [each for each in signature.parameters.values() if verb in _OWN_OPTIONS.get(each.name, {verb})]
+    parameters = [each for each in signature.parameters.values() if verb in _VERBS_BY_OPTION.get(each.name, {verb})]
     vars(change)["__signature__"] = signature.replace(parameters=parameters)
     change.__doc__ = help
     return change
 
 
-replay = _command(
+replay = _build_command(
     "replay",
     "replayed",
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
@@ -139,7 +139,7 @@ replay = _command(
       rowlock jobs replay --category timed_out --older-than 1d --yes --json
     """,
 )
-purge = _command(
+purge = _build_command(
     "purge",
     "purged",
     """Delete dead and blocked jobs.
@@ -156,7 +156,7 @@ purge = _command(
       rowlock jobs purge --job news.publish --category rejected --yes --json
     """,
 )
-cancel = _command(
+cancel = _build_command(
     "cancel",
     "cancelled",
     """Cancel pending and running jobs.
@@ -177,7 +177,7 @@ cancel = _command(
       rowlock jobs cancel --queue billing --older-than 2d --yes --json
     """,
 )
-run_now = _command(
+run_now = _build_command(
     "run_now",
     "made due",
     """Make scheduled and retrying jobs due now. They keep their attempt counts.
@@ -191,7 +191,7 @@ run_now = _command(
       rowlock jobs run-now --job news.publish --error-class httpx.ConnectError --yes
     """,
 )
-prioritize = _command(
+prioritize = _build_command(
     "prioritize",
     "prioritized",
     """Set the priority of pending jobs, to move urgent ones forward or a flood back. A job's default is 100.
@@ -206,7 +206,7 @@ prioritize = _command(
       rowlock jobs prioritize --job news.publish --to 200 --yes
     """,
 )
-rerun = _command(
+rerun = _build_command(
     "rerun",
     "run again",
     """Run succeeded jobs again, as new jobs with the same arguments. The new jobs belong to no batch.
@@ -222,19 +222,19 @@ rerun = _command(
 )
 
 
-def named(first: str | None, second: str | None) -> tuple[int | None, str | None]:
+def parse_id_and_app(first: str | None, second: str | None) -> tuple[int | None, str | None]:
     """Return the ID and the application of `[ID] [APP]`, where either may be missing. Raises CommandError."""
     if first == "":  # an unset variable of the shell
         raise CommandError("The first argument is empty. Pass a job ID, or leave it out.")
-    number = None if first is None else parsed_job_id(first)
-    if first is None or (second is None and number is None and not first.isdecimal()):
+    id = None if first is None else parsed_job_id(first)
+    if first is None or (second is None and id is None and not first.isdecimal()):
         return None, first
-    if not number:
+    if not id:
         raise CommandError(
             f"{first!r} is neither a job ID nor an application. Pass a number such as 42, or a name such as "
             "newsroom.main:app."
         )
-    return number, second
+    return id, second
 
 
 def _check_selection(id: int | None, filter: Mapping[str, Any], limit: int | None, *, runnable: bool) -> None:
@@ -251,129 +251,133 @@ def _check_scope(scope: Scope, id: int | None, *, yes: bool, all_schemas: bool, 
         return
     if id is not None:  # an id means nothing without its schema
         raise CommandError(NEEDS_SCHEMA)
-    if yes and not (all_schemas or dry_run):  # no question would show which schemas are changed
+    if yes and not (all_schemas or dry_run):  # --yes skips the question that names the schemas
         raise CommandError(f"There are {len(scope.databases):,} schemas. With --yes, {CHOOSE}.")
 
 
-def _in_each(
-    scope: Scope, run: Callable[..., BulkResult], limit: int | None, done: str | None
+def _change_each_schema(
+    scope: Scope, run: Callable[..., BulkResult], limit: int | None, participle: str | None
 ) -> dict[str, BulkResult]:
-    """Run a change in each schema, until `limit` jobs are changed in all. Report its progress if `done` is given."""
-    left = limit
+    """Run a change in each schema, up to `limit` jobs in total. Report its progress if `participle` is given."""
+    remaining = limit
 
     def change(name: str) -> BulkResult | None:
-        nonlocal left
-        if left == 0:
+        nonlocal remaining
+        if remaining == 0:
             return None
-        result = run(limit=left, database=name, progress=done and _progress(done, None))
-        left = left and left - result.count
+        result = run(limit=remaining, database=name, progress=participle and _progress_reporter(participle, None))
+        remaining = remaining and remaining - result.count
         return result
 
     return {name: result for name, result in scope.each(change).items() if result is not None}
 
 
-def _after_asking(
-    scope: Scope, run: Callable[..., BulkResult], limit: int | None, verb: str, done: str
+def _confirm_and_change(
+    scope: Scope, run: Callable[..., BulkResult], limit: int | None, verb: str, participle: str
 ) -> dict[str, BulkResult]:
     """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
-    planned = _in_each(scope, partial(run, dry_run=True), limit, None)
-    counts = {name: each.count for name, each in planned.items() if each.count}
+    plans = _change_each_schema(scope, partial(run, dry_run=True), limit, None)
+    counts = {name: each.count for name, each in plans.items() if each.count}
     if verb == "cancel":
-        _note_successors(scope, {name: each.ids for name, each in planned.items()})
+        _note_successors(scope, {name: each.ids for name, each in plans.items()})
     if counts:
-        _confirm(scope, verb, done, counts)
+        _confirm(scope, verb, participle, counts)
 
     def change(name: str) -> BulkResult:
-        changed = run(ids=planned[name].ids, database=name, progress=_progress(done, counts[name]))
-        plan = planned[name]
+        changed = run(ids=plans[name].ids, database=name, progress=_progress_reporter(participle, counts[name]))
+        plan = plans[name]
         return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
-    return {name: each for name, each in planned.items() if not each.count} | scope.each(change, counts)
+    return {name: each for name, each in plans.items() if not each.count} | scope.each(change, counts)
 
 
 def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:
     from rowlock.features.debounce.successors import cancel_notice
 
-    if notice := cancel_notice({scope.databases[name]: own for name, own in ids.items()}):
+    if notice := cancel_notice({scope.databases[name]: schema_ids for name, schema_ids in ids.items()}):
         output.note(notice)
 
 
 def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
     from rowlock.features.steps.outstanding_compensations import protected
 
-    def skipped(name: str) -> int:
+    def count_skipped(name: str) -> int:
         ids = scope.databases[name].run(protected)
         forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
         return forced.count + forced.conflicts - plain.count - plain.conflicts - plain.refused
 
-    if (count := sum(scope.each(skipped).values())) > 0:
+    if (count := sum(scope.each(count_skipped).values())) > 0:
         output.note(f"Skipping {pluralize(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
-def _confirm(scope: Scope, verb: str, done: str, counts: Mapping[str, int]) -> None:
+def _confirm(scope: Scope, verb: str, participle: str, counts: Mapping[str, int]) -> None:
     jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
         jobs += f" in {pluralize(len(counts), 'schema')}"
     if not sys.stdin.isatty():
         raise CommandError(
-            f"{jobs} would be {done}, but there is no terminal to confirm that. Add --yes, or --dry-run."
+            f"{jobs} would be {participle}, but there is no terminal to confirm that. Add --yes, or --dry-run."
         )
     if scope.has_several:
-        output.note(_by_schema(counts))
+        output.note(_format_schema_counts(counts))
     output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
 
 
-def _by_schema(counts: Mapping[str, int]) -> str:
+def _format_schema_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} in {name}" for name, count in counts.items())
 
 
-def _progress(done: str, total: int | None) -> Callable[[int], None]:
+def _progress_reporter(participle: str, total: int | None) -> Callable[[int], None]:
     """Return a callback that reports a large change's progress on stderr."""
     reported = 0
 
     def report(count: int) -> None:
         nonlocal reported
-        if count - reported >= PROGRESS_STEP:
+        if count - reported >= PROGRESS_EVERY_JOBS:
             reported = count
-            output.note(f"{count:,}{'' if total is None else f' of {total:,}'} jobs {done} so far")
+            output.note(f"{count:,}{'' if total is None else f' of {total:,}'} jobs {participle} so far")
 
     return report
 
 
-def _print_result(scope: Scope, results: Mapping[str, BulkResult], done: str, *, dry_run: bool, json: bool) -> None:
+def _print_result(
+    scope: Scope, results: Mapping[str, BulkResult], participle: str, *, dry_run: bool, json: bool
+) -> None:
     from rowlock.admin.schemas.sums import sum_results
 
     result = sum_results(results)
     counts = {name: each.count for name, each in results.items() if each.count}
     if scope.has_several:
         result = replace(result, new_ids=())  # an id means nothing without its schema
-    more = ", or asked to stop if running" if done == "cancelled" else ""
+    details = ", or asked to stop if running" if participle == "cancelled" else ""
     if result.conflicts:
-        more = f". Skipped {result.conflicts}, because another active job has the same key"
+        details = f". Skipped {result.conflicts}, because another active job has the same key"
     if result.refused:
-        why = "past the point of no return, with an abandoned handler, or locked by another transaction"
-        more += f". Skipped {pluralize(result.refused, 'saga')} {why}"
+        reasons = "past the point of no return, with an abandoned handler, or locked by another transaction"
+        details += f". Skipped {pluralize(result.refused, 'saga')} {reasons}"
     if result.unknown:
-        more += f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
+        details += (
+            f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
+        )
     if len(result.new_ids) == 1:
-        more = f" as job {result.new_ids[0]}{more}"
+        details = f" as job {result.new_ids[0]}{details}"
     if scope.has_several and counts:
-        more += f" ({_by_schema(counts)})"
+        details += f" ({_format_schema_counts(counts)})"
     schemas = {"schemas": counts} if scope.has_several else {}
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
-    rare = {name: count for name, count in (("unknown", result.unknown), ("refused", result.refused)) if count}
+    rare_counts = {name: count for name, count in (("unknown", result.unknown), ("refused", result.refused)) if count}
     output.answer(
-        f"{pluralize(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
-        {"count": result.count, "conflicts": result.conflicts, **rare, **new_ids, **schemas, "dry_run": dry_run},
+        f"{pluralize(result.count, 'job')} {'would be ' if dry_run else ''}{participle}{details}",
+        {"count": result.count, "conflicts": result.conflicts, **rare_counts, **new_ids, **schemas, "dry_run": dry_run},
         json=json,
     )
 
 
-def _print_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
-    now = "would be" if dry_run else "is"
-    message = f"is running, and its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
+def _print_cancel_result(id: int, state: str, *, dry_run: bool, json: bool) -> None:
+    verb = "would be" if dry_run else "is"
+    message = f"is running, and its worker {verb} asked to stop it" if state == "running" else f"{verb} {state}"
     if state == "pending":
-        message = f"{now} compensating. `jobs explain` says how far it is, and whether it needs a person"
+        message = f"{verb} compensating. `jobs explain` says how far it is, and whether it needs a person"
     elif state == "dead":
         message = "is dead, and its compensations have begun already. `jobs explain` says how far they are"
     output.answer(f"job {id} {message}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

@@ -49,7 +49,7 @@ def demo(input: Input = None, output: Output = None, web: Web = False) -> None:
     """
     from rowlock.demo import show, show_dashboard
 
-    signal.signal(signal.SIGTERM, _end)
+    signal.signal(signal.SIGTERM, _exit_on_sigterm)
     if web and input:
         raise CommandError("--web and --input can't be combined. Leave out --input.")
     if web:
@@ -58,6 +58,6 @@ def demo(input: Input = None, output: Output = None, web: Web = False) -> None:
     raise typer.Exit(show(list(input or []), output))
 
 
-def _end(_number: int, _frame: object) -> None:
+def _exit_on_sigterm(_number: int, _frame: object) -> None:
     """Turn SIGTERM into an exception, so that the demo ends its workers and deletes its directory."""
     raise SystemExit(143)

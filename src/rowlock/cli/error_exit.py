@@ -22,17 +22,17 @@ class CommandError(RowlockError):
 
 
 class _Debug:
-    on = False
+    is_on = False
 
 
 def show_tracebacks() -> None:
     """Show tracebacks of failures from now on."""
-    _Debug.on = True
+    _Debug.is_on = True
 
 
 def shows_tracebacks() -> bool:
     """Return whether the command was started with `--debug`."""
-    return _Debug.on
+    return _Debug.is_on
 
 
 def exit_on_error(command: Callable[P, T]) -> Callable[P, T]:
@@ -55,8 +55,8 @@ def print_error(error: Exception) -> None:
     """Print an error. Only Rowlock's own messages are shown, because others may contain secrets."""
     from rowlock.worker.monitoring.error_log import describe_error
 
-    if _Debug.on:
+    if _Debug.is_on:
         for part in traceback.format_exception(error):
             output.notes(mask_urls(part.rstrip()))
-    more = "" if _Debug.on or isinstance(error, RowlockError) else " (--debug shows the traceback)"
-    output.notes(f"rowlock: {describe_error(error)}{more}")
+    hint = "" if _Debug.is_on or isinstance(error, RowlockError) else " (--debug shows the traceback)"
+    output.notes(f"rowlock: {describe_error(error)}{hint}")

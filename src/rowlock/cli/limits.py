@@ -10,7 +10,7 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change, table_in
+from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change, print_schema_table
 
 if TYPE_CHECKING:
     from rowlock.store.admin.limits import LimitInfo
@@ -24,7 +24,7 @@ Rate = Annotated[
 ]
 
 
-def bare(context: typer.Context) -> None:
+def list_by_default(context: typer.Context) -> None:
     """Run `rowlock limits list` if no command is given."""
     if context.invoked_subcommand is None:
         list_()
@@ -45,19 +45,19 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
     from rowlock.admin.schemas.sums import sum_limits
 
     with app_and_scope(app, database) as (loaded_app, scope):
-        found = sum_limits(scope.each(lambda name: loaded_app.limits.list(database=name)))
+        limits = sum_limits(scope.each(lambda name: loaded_app.limits.list(database=name)))
         if json:
             output.document(
                 [
                     asdict(each)
                     | {"every": each.every and each.every.total_seconds()}
                     | ({"schemas": names} if scope.has_several else {})
-                    for each, names in found
+                    for each, names in limits
                 ]
             )
             return
-        rows = [(listed(names, 2), _row(each)) for each, names in found]
-        table_in(scope, ("name", "concurrency", "rate", "every", "set by", "running"), rows)
+        rows = [(listed(names, 2), _limit_row(each)) for each, names in limits]
+        print_schema_table(scope, ("name", "concurrency", "rate", "every", "set by", "running"), rows)
         if not rows:
             output.line("A limit appears here once a worker that declares it has started.")
 
@@ -82,13 +82,13 @@ def set_(
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Change limit {name!r}", all_schemas=all_schemas)
-        done = scope.each_that_has(
+        schemas = scope.each_that_has(
             lambda schema: loaded_app.limits.set(
                 name, concurrency=concurrency, rate=rate, by=by, detached=True, database=schema
             )
         )
         message = f"limit {name!r} was changed, and keeps the new values until you reset it"
-        print_change(scope, done, message, {"limit": name, "changed": True}, json=json)
+        print_change(scope, schemas, message, {"limit": name, "changed": True}, json=json)
 
 
 @exit_on_error
@@ -108,12 +108,14 @@ def reset(
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Reset limit {name!r}", all_schemas=all_schemas)
-        done = scope.each_that_has(lambda schema: loaded_app.limits.reset(name, by=by, detached=True, database=schema))
+        schemas = scope.each_that_has(
+            lambda schema: loaded_app.limits.reset(name, by=by, detached=True, database=schema)
+        )
         message = f"limit {name!r} is back to its declared values"
-        print_change(scope, done, message, {"limit": name, "changed": True}, json=json)
+        print_change(scope, schemas, message, {"limit": name, "changed": True}, json=json)
 
 
-def _row(limit: LimitInfo) -> tuple[str, ...]:
+def _limit_row(limit: LimitInfo) -> tuple[str, ...]:
     return (
         limit.name,
         "" if limit.concurrency is None else str(limit.concurrency),

@@ -35,18 +35,21 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
     from rowlock.admin.schemas.sums import sum_queues
 
     with app_and_scope(app, database) as (loaded_app, scope):
-        found = sum_queues(scope.each(lambda name: loaded_app.queues.list(database=name)))
+        queues = sum_queues(scope.each(lambda name: loaded_app.queues.list(database=name)))
         if json:
             output.document(
                 [
                     asdict(queue)
                     | {"counts": list(map(count_as_json, queue.counts))}
-                    | ({"paused_in": paused} if scope.has_several else {})
-                    for queue, paused in found
+                    | ({"paused_in": paused_in} if scope.has_several else {})
+                    for queue, paused_in in queues
                 ]
             )
             return
-        rows = [_row(queue, f" in {listed(paused)}" if scope.has_several and paused else "") for queue, paused in found]
+        rows = [
+            _queue_row(queue, f" in {listed(paused_in)}" if scope.has_several and paused_in else "")
+            for queue, paused_in in queues
+        ]
         output.table(("queue", "paused", "slots", "table", "due", "running"), rows)
 
 
@@ -69,15 +72,17 @@ def pause(
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
-        done = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, detached=True, database=schema))
-        changed = any(done.values())
+        changes = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, detached=True, database=schema))
+        changed = any(changes.values())
         message = f"queue {name!r} {'is paused' if changed else 'was already paused'}"
-        print_change(scope, done, message, {"queue": name, "paused": True, "changed": changed}, json=json)
+        print_change(scope, changes, message, {"queue": name, "paused": True, "changed": changed}, json=json)
         queues = scope.each(lambda schema: loaded_app.queues.list(database=schema)).values()
-        there = sorted({each.name for found in queues for each in found if each.counts or each.slots_per_worker})
-        if name not in there:  # another program may own the queue, but the name may also be a typo
-            known = ", ".join(map(repr, there)) or "none"
-            output.note(f"There is no queue {name!r} in this program or in the database. The known queues are {known}.")
+        known = sorted({each.name for infos in queues for each in infos if each.counts or each.slots_per_worker})
+        if name not in known:  # another program may own the queue, but the name may also be a typo
+            choices = ", ".join(map(repr, known)) or "none"
+            output.note(
+                f"There is no queue {name!r} in this program or in the database. The known queues are {choices}."
+            )
 
 
 @exit_on_error
@@ -97,18 +102,18 @@ def resume(
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
         confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
-        done = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, detached=True, database=schema))
-        changed = any(done.values())
+        changes = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, detached=True, database=schema))
+        changed = any(changes.values())
         state = "was resumed, so workers can claim from it again" if changed else "wasn't paused"
         print_change(
-            scope, done, f"queue {name!r} {state}", {"queue": name, "paused": False, "changed": changed}, json=json
+            scope, changes, f"queue {name!r} {state}", {"queue": name, "paused": False, "changed": changed}, json=json
         )
 
 
-def _row(queue: QueueInfo, where: str) -> tuple[str, ...]:
+def _queue_row(queue: QueueInfo, pause_suffix: str) -> tuple[str, ...]:
     return (
         queue.name,
-        output.instant(queue.paused_at) + where,
+        output.instant(queue.paused_at) + pause_suffix,
         "" if queue.slots_per_worker is None else str(queue.slots_per_worker),
         queue.table or "",
         *(("?", "?") if queue.unreadable else (str(queue.pending.due), str(queue.running))),

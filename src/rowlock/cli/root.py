@@ -15,7 +15,7 @@ from rowlock.cli.demo import demo
 from rowlock.cli.enqueue import enqueue
 from rowlock.cli.health import health
 from rowlock.cli.migrate import migrate
-from rowlock.cli.options import unwrapped
+from rowlock.cli.options import help_text
 from rowlock.cli.retention import retention
 from rowlock.cli.run import run
 from rowlock.cli.settings import settings
@@ -24,7 +24,7 @@ from rowlock.cli.web import web
 from rowlock.cli.workers import workers
 
 
-def _plain_flags(params: list[Any]) -> list[Any]:
+def _hide_flag_types(params: list[Any]) -> list[Any]:
     """Hide the type of flags in the help. Some versions of Typer print `--help <bool>`, although it takes no value."""
     for param in params:
         if getattr(param, "is_flag", False):
@@ -34,12 +34,12 @@ def _plain_flags(params: list[Any]) -> list[Any]:
 
 class _Command(TyperCommand):
     def get_params(self, ctx: Any) -> list[Any]:
-        return _plain_flags(super().get_params(ctx))
+        return _hide_flag_types(super().get_params(ctx))
 
 
 class _Group(TyperGroup):
     def get_params(self, ctx: Any) -> list[Any]:
-        return _plain_flags(super().get_params(ctx))
+        return _hide_flag_types(super().get_params(ctx))
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if args[0] == "worker" and ctx.parent is None and not ctx.resilient_parsing:  # Typer would suggest `workers`
@@ -47,8 +47,8 @@ class _Group(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
-    tree = typer.Typer(
+def _build_group(help: str, **commands: Callable[..., Any]) -> typer.Typer:
+    group = typer.Typer(
         cls=_Group,
         help=help,
         no_args_is_help=True,
@@ -56,8 +56,8 @@ def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     for name, command in commands.items():
-        tree.command(name.replace("_", "-"), cls=_Command, help=unwrapped(command))(command)
-    return tree
+        group.command(name.replace("_", "-"), cls=_Command, help=help_text(command))(command)
+    return group
 
 
 _HELP = """Durable jobs in the database you already have.
@@ -65,7 +65,7 @@ _HELP = """Durable jobs in the database you already have.
 Most commands take an APP: the module:name of a rowlock.App, for example newsroom.main:app. The default is \
 $ROWLOCK_APP, or app under \\[tool.rowlock] in the pyproject.toml of the current directory."""
 
-root = _tree(
+root = _build_group(
     _HELP,
     run=run,
     status=status,
@@ -80,7 +80,7 @@ root = _tree(
     demo=demo,
 )
 root.add_typer(
-    _tree(
+    _build_group(
         "Inspect jobs, and enqueue, replay, cancel or purge them.",
         list=jobs.list_,
         show=jobs.show,
@@ -100,12 +100,12 @@ root.add_typer(
     name="jobs",
 )
 root.add_typer(
-    _tree("List queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
+    _build_group("List queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
     name="queues",
 )
-root.add_typer(_tree("Take over from Celery.", move=celery.move), name="celery")
-root.add_typer(_tree("Inspect batches.", show=batches.show), name="batches")
-_schedules = _tree(
+root.add_typer(_build_group("Take over from Celery.", move=celery.move), name="celery")
+root.add_typer(_build_group("Inspect batches.", show=batches.show), name="batches")
+_schedules = _build_group(
     "List, create, run, pause or delete schedules, and accept changes. Without a command, it lists them.",
     list=schedules.list_,
     show=schedules.show,
@@ -118,20 +118,20 @@ _schedules = _tree(
     forget=schedules.forget,
     explain=schedules.explain,
 )
-_schedules.callback(invoke_without_command=True, no_args_is_help=False)(schedules.bare)
+_schedules.callback(invoke_without_command=True, no_args_is_help=False)(schedules.list_by_default)
 root.add_typer(_schedules, name="schedules")
-_limits = _tree(
+_limits = _build_group(
     "List concurrency and rate limits, and change them. Without a command, it lists them.",
     list=limits.list_,
     set=limits.set_,
     reset=limits.reset,
 )
-_limits.callback(invoke_without_command=True, no_args_is_help=False)(limits.bare)
+_limits.callback(invoke_without_command=True, no_args_is_help=False)(limits.list_by_default)
 root.add_typer(_limits, name="limits")
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         from importlib.metadata import version
 
         output.line(f"rowlock {version('rowlock')}")
@@ -141,7 +141,7 @@ def _version(wanted: bool) -> None:
 @root.callback()
 def common(
     version: Annotated[
-        bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
     debug: Annotated[
         bool, typer.Option("--debug", help="Show the traceback of a failure. Allowed in any position.")
