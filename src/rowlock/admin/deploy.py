@@ -15,6 +15,6 @@ def deployment_problems(app: AppView, db: Database) -> list[str]:
     """Return a message for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
     known = KnownVersions(app, db)
-    left = db.run(left_behind, known, own_jobs(known))
-    stored = [message for feature in features_of(app) for message in db.run(feature.check_deploy, app)]
-    return [*left.values(), *stored, *db.run(start_refusals, app)]
+    stuck_jobs = db.run(left_behind, known, own_jobs(known))
+    feature_problems = [message for feature in features_of(app) for message in db.run(feature.check_deploy, app)]
+    return [*stuck_jobs.values(), *feature_problems, *db.run(start_refusals, app)]

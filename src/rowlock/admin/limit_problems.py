@@ -29,11 +29,11 @@ def limit_problems(
             by_limit.setdefault(each.limit, []).append(each)
     served = workers.live_slots(workers.list_(conn, db) if by_limit else ()).keys()
     for name in sorted(limits.keys() | by_limit.keys()):
-        lists = by_limit.get(name, [])
+        wait_lists = by_limit.get(name, [])
         values = limits.get(name)
-        first = min(lists, key=attrgetter("oldest"), default=None)
-        count = sum(each.jobs for each in lists)
-        late_queues = {each.queue for each in lists if now - each.oldest > max_wait}
+        first = min(wait_lists, key=attrgetter("oldest"), default=None)
+        count = sum(each.jobs for each in wait_lists)
+        late_queues = {each.queue for each in wait_lists if now - each.oldest > max_wait}
         command = ("jobs", "explain", str(first.id)) if first else ()
         if values is None:
             state = "isn't declared by any worker"
@@ -43,7 +43,7 @@ def limit_problems(
             advice = "Reset it to let these jobs run. The audit log says who set it."
             command = ("limits", "reset", name)
         elif served and any(queue in served or queue == OTHERS for queue in late_queues):  # else they wait for a worker
-            state = f"is full ({_allowed(values)})"
+            state = f"is full ({_format_limit(values)})"
             advice = "Raise the limit, or enqueue fewer jobs. More workers won't help."
         else:
             continue
@@ -60,7 +60,7 @@ def limit_problems(
         )
 
 
-def _allowed(values: LimitValues) -> str:
+def _format_limit(values: LimitValues) -> str:
     allowed = [] if values.concurrency is None else [f"{values.concurrency:,} at once"]
     if values.rate is not None:
         allowed.append(f"{values.rate:,} in {humanize(timedelta(milliseconds=values.every_ms or 0))}")

@@ -21,14 +21,14 @@ class SchemaFailures:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        if kind is None and self._errors:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is None and self._errors:
             lines = [f"- {name}: {describe_error(error)}" for name, error in self._errors.items()]
             message = "\n".join(["The operation failed in these schemas, and succeeded in any others:", *lines])
             raise DatabaseError(message) from next(iter(self._errors.values()))
 
     @contextmanager
-    def of(self, db: Database) -> Generator[None]:
+    def collect(self, db: Database) -> Generator[None]:
         """Collect a database error that the block raises, if `db` is a tenant schema. Otherwise let it propagate."""
         try:
             yield

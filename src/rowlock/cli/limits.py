@@ -41,7 +41,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock limits list newsroom.main:app
       rowlock limits list --json
     """
-    from rowlock.admin.schemas.scope import listed
+    from rowlock.admin.schemas.scope import format_names
     from rowlock.admin.schemas.sums import sum_limits
 
     with app_and_scope(app, database) as (loaded_app, scope):
@@ -56,7 +56,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
                 ]
             )
             return
-        rows = [(listed(names, 2), _limit_row(each)) for each, names in limits]
+        rows = [(format_names(names, 2), _limit_row(each)) for each, names in limits]
         print_schema_table(scope, ("name", "concurrency", "rate", "every", "set by", "running"), rows)
         if not rows:
             output.line("A limit appears here once a worker that declares it has started.")

@@ -31,7 +31,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock queues list newsroom.main:app
       rowlock queues list --json
     """
-    from rowlock.admin.schemas.scope import listed
+    from rowlock.admin.schemas.scope import format_names
     from rowlock.admin.schemas.sums import sum_queues
 
     with app_and_scope(app, database) as (loaded_app, scope):
@@ -47,7 +47,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
             )
             return
         rows = [
-            _queue_row(queue, f" in {listed(paused_in)}" if scope.has_several and paused_in else "")
+            _queue_row(queue, f" in {format_names(paused_in)}" if scope.has_several and paused_in else "")
             for queue, paused_in in queues
         ]
         output.table(("queue", "paused", "slots", "table", "due", "running"), rows)

@@ -26,7 +26,7 @@ from rowlock.store.connections.telemetry import TELEMETRY
 
 T = TypeVar("T", JobRecord, AuditEntry)
 T_co = TypeVar("T_co", covariant=True)
-_END = 0
+_END_OF_LIST = 0
 
 
 class _Page(Protocol[T_co]):
@@ -60,16 +60,16 @@ class Cursor:
             raise ArgumentError(f"The page cursor {short_repr(after)} {fault}. Start again at the first page.")
         self.after = {name: int(id) if id else None for name, id in zip(self.after, ids, strict=True)}
 
-    def merge(self, pages: Mapping[str, _Page[T]], limit: int, time: Callable[[T], datetime]) -> MergedPage[T]:
+    def merge(self, pages: Mapping[str, _Page[T]], limit: int, time_of: Callable[[T], datetime]) -> MergedPage[T]:
         """Return the newest `limit` items of the pages that were read at this position."""
         lists = ([(name, item) for item in page.items] for name, page in pages.items())
-        items = list(islice(heapq.merge(*lists, key=lambda pair: time(pair[1]), reverse=True), limit))
-        last = {name: item.id for name, item in items}
-        after = self.after | last
+        items = list(islice(heapq.merge(*lists, key=lambda pair: time_of(pair[1]), reverse=True), limit))
+        last_ids = {name: item.id for name, item in items}
+        after = self.after | last_ids
         for name, page in pages.items():
-            if not page.items or page.items[-1].id == last.get(name):
-                after[name] = page.next or _END
-        if all(after[name] == _END for name in pages):
+            if not page.items or page.items[-1].id == last_ids.get(name):
+                after[name] = page.next or _END_OF_LIST
+        if all(after[name] == _END_OF_LIST for name in pages):
             return MergedPage(items, None)
         if not self._has_several:
             return MergedPage(items, next(iter(after.values())))
@@ -85,13 +85,13 @@ def audit_page(
     """
     first = next(iter(scope.databases.values()))
     by = checked_by(by)
-    home = first.telemetry or first
-    logs = Scope([home]) if home.name == TELEMETRY else scope
-    cursor = Cursor(logs, after)
-    only = scope.databases if is_narrowed and logs is not scope else None
-    pages = logs.read(
+    audit_db = first.telemetry or first
+    audit_scope = Scope([audit_db]) if audit_db.name == TELEMETRY else scope
+    cursor = Cursor(audit_scope, after)
+    only_databases = scope.databases if is_narrowed and audit_scope is not scope else None
+    pages = audit_scope.read(
         lambda conn, db: audit.list_(
-            conn, db, action=action, by=by, limit=limit, after=cursor.after[db.name], databases=only
+            conn, db, action=action, by=by, limit=limit, after=cursor.after[db.name], databases=only_databases
         )
     )
     page = cursor.merge(pages, limit, attrgetter("at"))
@@ -100,13 +100,13 @@ def audit_page(
 
 
 def time_shares(scope: Scope, seconds: float) -> Callable[[], float]:
-    """Return a function that gives the next schema its share of a time limit, including what others have left."""
+    """Return a function that gives the next schema its share of a time limit. Unused time goes to the later ones."""
     deadline = monotonic() + seconds
-    left = len(scope.databases) + 1
+    schemas_left = len(scope.databases) + 1
 
-    def share() -> float:
-        nonlocal left
-        left -= 1
-        return max(deadline - monotonic(), 0) / max(left, 1) if scope.has_several else seconds
+    def next_share_s() -> float:
+        nonlocal schemas_left
+        schemas_left -= 1
+        return max(deadline - monotonic(), 0) / max(schemas_left, 1) if scope.has_several else seconds
 
-    return share
+    return next_share_s

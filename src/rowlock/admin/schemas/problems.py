@@ -1,4 +1,4 @@
-"""Report a problem that several schemas have as one."""
+"""Merge the same problem of several schemas into one."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from rowlock.admin.diagnosis import of_groups
-from rowlock.admin.schemas.sums import SharedFailure, grouped
+from rowlock.admin.diagnosis import summarize_failures
+from rowlock.admin.schemas.sums import SharedFailure, group_across_schemas
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import pluralize
@@ -18,52 +18,58 @@ _STATES = {ProblemKind.RETRYING: State.PENDING, ProblemKind.BLOCKED: State.BLOCK
 
 def merge_problems(problems: Iterable[Problem], groups: Sequence[SharedFailure]) -> Iterator[Problem]:
     """Yield one problem for each cause. `groups` are the failure groups of the same schemas."""
-    for pairs in grouped({"": problems}, _cause):
-        same = [problem for _, problem in pairs]
-        worst = max(same, key=attrgetter("needs_attention", "count"))
-        schemas = tuple(dict.fromkeys(each.database for each in same))
+    for pairs in group_across_schemas({"": problems}, _cause_key):
+        same_cause = [problem for _, problem in pairs]
+        worst = max(same_cause, key=attrgetter("needs_attention", "count"))
+        schemas = tuple(dict.fromkeys(each.database for each in same_cause))
         if len(schemas) == 1:
-            yield from same
-        elif not is_of_failures(worst):
-            yield _likewise(worst, same, schemas)
+            yield from same_cause
+        elif not is_failure_summary(worst):
+            yield _merge_into_worst(worst, same_cause, schemas)
         elif any(each.state is _STATES[worst.kind] for each in groups):
-            yield across_schemas(worst, groups)
+            yield restate_across_schemas(worst, groups)
 
 
-def is_of_failures(problem: Problem) -> bool:
+def is_failure_summary(problem: Problem) -> bool:
     """Return whether a problem sums up the failure groups of one state."""
     return problem.kind in _STATES and problem.table is None
 
 
-def _cause(problem: Problem) -> object:
+def _cause_key(problem: Problem) -> object:
     if problem.kind is ProblemKind.FULL_LIMIT:  # the advice tells a full limit from one that is 0 or undeclared
         return problem.kind, problem.limit, problem.advice
     if problem.kind is ProblemKind.UNREADABLE:  # the summary tells a schema that needs a migration from a locked one
         return problem.kind, problem.table, problem.summary.replace(repr(problem.database), "")
-    return problem.kind, problem.queue, problem.table, problem.limit, None if is_of_failures(problem) else problem.job
+    return (
+        problem.kind,
+        problem.queue,
+        problem.table,
+        problem.limit,
+        None if is_failure_summary(problem) else problem.job,
+    )
 
 
-def across_schemas(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
+def restate_across_schemas(worst: Problem, groups: Sequence[SharedFailure]) -> Problem:
     """Restate a problem of retrying, blocked or dead jobs for all schemas that have groups in that state."""
     groups = [each for each in groups if each.state is _STATES[worst.kind]]
     schemas = tuple(sorted({name for each in groups for name in each.schemas}))
-    found = of_groups(worst.kind, groups, worst.advice, where=f" in {pluralize(len(schemas), 'schema')}")
+    problem = summarize_failures(worst.kind, groups, worst.advice, where=f" in {pluralize(len(schemas), 'schema')}")
     database = max(groups, key=lambda each: (each.job != OTHERS, each.count)).schemas[0]  # where `job_id` is
-    return replace(found, needs_attention=worst.needs_attention, database=database, schemas=schemas)
+    return replace(problem, needs_attention=worst.needs_attention, database=database, schemas=schemas)
 
 
-def _likewise(worst: Problem, same: Sequence[Problem], schemas: tuple[str, ...]) -> Problem:
+def _merge_into_worst(worst: Problem, same_cause: Sequence[Problem], schemas: tuple[str, ...]) -> Problem:
     """Describe the worst case, because the numbers and ids of a summary belong to one schema."""
-    count = sum(each.count for each in same)
+    count = sum(each.count for each in same_cause)
     command = worst.command
-    if not count and all(each.summary == worst.summary for each in same):
+    if not count and all(each.summary == worst.summary for each in same_cause):
         summary = f"{worst.summary} in {len(schemas):,} schemas"
     else:
         where = "" if worst.database in worst.summary else f" in {worst.database}"
         summary = f"{worst.summary}{where}, and likewise in {pluralize(len(schemas) - 1, 'other schema')}"
-    everywhere = command[:-2] if command[-2:-1] == ("--database",) else command
+    without_database = command[:-2] if command[-2:-1] == ("--database",) else command
     if command[:2] == ("jobs", "list"):
-        command = everywhere
+        command = without_database
     elif command[:2] == ("queues", "resume"):  # not `limits reset`, which would remove other schemas' overrides
-        command = (*everywhere, "--all-schemas")
+        command = (*without_database, "--all-schemas")
     return replace(worst, summary=summary, command=command, count=count, schemas=schemas)

@@ -18,13 +18,13 @@ T = TypeVar("T")
 
 
 def all_schemas(databases: Mapping[str, Database]) -> list[Database]:
-    """Return the tenant schemas, after their main schemas and the default database. Without tenants, return none."""
+    """Return the default database, the main schemas and their tenant schemas. Without tenants, the list is empty."""
     parents = {db.declared_name for db in databases.values() if db.tenant is not None}
     return [db for db in databases.values() if parents and (db.declared_name in parents or db.name == "default")]
 
 
-def listed(names: Collection[str], max_named: int = 5) -> str:
-    """Return the first names, and the number of the others."""
+def format_names(names: Collection[str], max_named: int = 5) -> str:
+    """Join the first `max_named` names, and count the others: "a, b and 3 more"."""
     more = f" and {len(names) - max_named:,} more" if len(names) > max_named else ""
     return ", ".join(list(names)[:max_named]) + more
 
@@ -49,24 +49,24 @@ class Scope:
     def each(self, call: Callable[[str], T], only: Iterable[str] | None = None) -> dict[str, T]:
         """Call a function with each database name, or with `only` these. Return the results by name."""
 
-        def checked(db: Database) -> T:
+        def call_unless_locked(db: Database) -> T:
             if self.has_several:
-                db.run(with_lock_timeout(_touch))  # MySQL would wait a day for a locked table
+                db.run(with_lock_timeout(_probe_job_table))  # MySQL would wait a day for a locked table
             return call(db.name)
 
-        return self._collect(checked, self.databases if only is None else only)
+        return self._collect(call_unless_locked, self.databases if only is None else only)
 
     def each_that_has(self, change: Callable[[str], object], only: Iterable[str] | None = None) -> list[str]:
         """Change something that some schemas may lack. Return those that have it. Raises NotFound if none has."""
 
-        def missing(name: str) -> NotFound | None:
+        def try_change(name: str) -> NotFound | None:
             try:
                 change(name)
             except NotFound as error:
                 return error
             return None
 
-        errors = self.each(missing, only)
+        errors = self.each(try_change, only)
         if errors and all(errors.values()):
             raise next(filter(None, errors.values()))
         return [name for name, error in errors.items() if error is None]
@@ -90,7 +90,7 @@ class Scope:
 
 
 def _is_down(db: Database) -> bool:
-    """Return whether a schema is unavailable because its whole database is. On Citus, it can be only its node."""
+    """Return whether the schema's whole database is down. On Citus, only the schema's node may be."""
     try:
         if isinstance(db, TenantDatabase):
             db.parent.run(database_now)
@@ -99,5 +99,5 @@ def _is_down(db: Database) -> bool:
     return db.tenant is None
 
 
-def _touch(conn: Connection, _db: Database) -> None:
+def _probe_job_table(conn: Connection, _db: Database) -> None:
     conn.exec_driver_sql("SELECT id FROM rowlock_job WHERE id = 0")

@@ -29,18 +29,20 @@ class SharedFailure(FailureSummary):
     """The database names of these schemas. `latest` is in the first."""
 
 
-def grouped(found: Mapping[str, Iterable[T]], key: Callable[[T], Hashable]) -> list[list[tuple[str, T]]]:
+def group_across_schemas(
+    by_schema: Mapping[str, Iterable[T]], key: Callable[[T], Hashable]
+) -> list[list[tuple[str, T]]]:
     """Return the groups of items with the same key. Each item comes with its database name."""
     groups: dict[Hashable, list[tuple[str, T]]] = {}
-    for name, items in found.items():
+    for name, items in by_schema.items():
         for item in items:
             groups.setdefault(key(item), []).append((name, item))
     return list(groups.values())
 
 
-def sum_counts(found: Mapping[str, Iterable[Count]]) -> list[Count]:
+def sum_counts(by_schema: Mapping[str, Iterable[Count]]) -> list[Count]:
     """Return the counts by queue and state."""
-    groups = ([count for _, count in group] for group in grouped(found, attrgetter("queue", "state")))
+    groups = ([count for _, count in group] for group in group_across_schemas(by_schema, attrgetter("queue", "state")))
     sums = (
         replace(
             counts[0],
@@ -56,7 +58,7 @@ def sum_counts(found: Mapping[str, Iterable[Count]]) -> list[Count]:
     return sorted(sums, key=attrgetter("queue", "state"))
 
 
-def sum_queues(found: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo, list[str]]]:
+def sum_queues(by_schema: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo, list[str]]]:
     """Return each queue with the schemas in which it is paused. `paused_at` is the earliest of these pauses."""
     sums = [
         (
@@ -67,14 +69,14 @@ def sum_queues(found: Mapping[str, Iterable[QueueInfo]]) -> list[tuple[QueueInfo
             ),
             [name for name, each in group if each.paused_at],
         )
-        for group in grouped(found, attrgetter("name", "table"))
+        for group in group_across_schemas(by_schema, attrgetter("name", "table"))
     ]
     return sorted(sums, key=lambda pair: (pair[0].name, pair[0].table or ""))
 
 
-def sum_failures(found: Mapping[str, Iterable[FailureSummary]]) -> list[SharedFailure]:
+def sum_failures(by_schema: Mapping[str, Iterable[FailureSummary]]) -> list[SharedFailure]:
     """Return the failure groups, latest first."""
-    groups = grouped(found, FAILURE_KEY)
+    groups = group_across_schemas(by_schema, FAILURE_KEY)
     for group in groups:
         group.sort(key=lambda pair: _failed_at(pair[1]), reverse=True)
     return shared_failures(groups, [group[0][1].latest for group in groups])
@@ -100,18 +102,18 @@ def _failed_at(failure: FailureSummary) -> datetime:
     return failure.last or failure.latest.created_at
 
 
-def sum_limits(found: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[LimitInfo, list[str]]]:
+def sum_limits(by_schema: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[LimitInfo, list[str]]]:
     """Return each limit with its schemas. A limit whose values differ between schemas is listed once for each value."""
     sums = [
         (replace(group[0][1], running=sum(each.running for _, each in group)), [name for name, _ in group])
-        for group in grouped(found, attrgetter("name", "concurrency", "rate", "every", "is_set"))
+        for group in group_across_schemas(by_schema, attrgetter("name", "concurrency", "rate", "every", "is_set"))
     ]
     return sorted(sums, key=lambda pair: pair[0].name)
 
 
-def sum_results(found: Mapping[str, BulkResult]) -> BulkResult:
+def sum_results(by_schema: Mapping[str, BulkResult]) -> BulkResult:
     """Return the numbers of a bulk change. The result has ids only if there is one schema."""
-    results = list(found.values())
+    results = list(by_schema.values())
     if len(results) == 1:
         return results[0]
     return BulkResult(
@@ -122,10 +124,10 @@ def sum_results(found: Mapping[str, BulkResult]) -> BulkResult:
     )
 
 
-def sum_workers(found: Mapping[str, Iterable[WorkerInfo]]) -> list[WorkerInfo]:
+def sum_workers(by_schema: Mapping[str, Iterable[WorkerInfo]]) -> list[WorkerInfo]:
     """Return each worker once, with its last heartbeat, and the jobs that it runs in all schemas."""
     sums: list[WorkerInfo] = []
-    for group in grouped(found, attrgetter("name")):
+    for group in group_across_schemas(by_schema, attrgetter("name")):
         workers = [each for _, each in group]
         running = sum((Counter(each.running) for each in workers), Counter[str]())
         queues = {queue: slots for each in workers for queue, slots in each.queues.items()}

@@ -7,9 +7,16 @@ from typing import NamedTuple
 
 from sqlalchemy.engine import Connection
 
-from rowlock.admin.queues import QueueInfo, queues_with, table_queues
+from rowlock.admin.queues import QueueInfo, queues_from_survey, table_queues
 from rowlock.admin.schemas.scope import Scope
-from rowlock.admin.schemas.sums import FAILURE_KEY, SharedFailure, grouped, shared_failures, sum_failures, sum_queues
+from rowlock.admin.schemas.sums import (
+    FAILURE_KEY,
+    SharedFailure,
+    group_across_schemas,
+    shared_failures,
+    sum_failures,
+    sum_queues,
+)
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
@@ -40,19 +47,19 @@ def survey_all(
     """
 
     def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
-        found = survey(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
-        queues = queues_with(db, app, found)
-        return queues + table_queues(conn, db, app, tuple(State)), found.failures
+        schema_survey = survey(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
+        queues = queues_from_survey(db, app, schema_survey)
+        return queues + table_queues(conn, db, app, tuple(State)), schema_survey.failures
 
-    found = scope.read(read)
-    groups = grouped({name: own for name, (_, own) in found.items()}, FAILURE_KEY)
-    newest: dict[str, list[int]] = {}
+    by_schema = scope.read(read)
+    groups = group_across_schemas({name: schema_groups for name, (_, schema_groups) in by_schema.items()}, FAILURE_KEY)
+    newest_ids: dict[str, list[int]] = {}
     for group in groups:
         group.sort(key=lambda pair: pair[1].last.timestamp() if pair[1].last else 0, reverse=True)
-        newest.setdefault(group[0][0], []).append(group[0][1].latest_id)
-    loaded = scope.each(lambda name: scope.databases[name].run(listed, newest[name]), newest)
-    records = {(name, record.id): record for name, own in loaded.items() for record in own}
-    queues = sum_queues({name: queues for name, (queues, _) in found.items()})
+        newest_ids.setdefault(group[0][0], []).append(group[0][1].latest_id)
+    loaded = scope.each(lambda name: scope.databases[name].run(listed, newest_ids[name]), newest_ids)
+    records = {(name, record.id): record for name, jobs in loaded.items() for record in jobs}
+    queues = sum_queues({name: queues for name, (queues, _) in by_schema.items()})
     keys = [(group[0][0], group[0][1].latest_id) for group in groups]
     if any(key not in records for key in keys):  # a job was deleted just now, so use a snapshot
         return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True, keep=MAX_ROWS)))

@@ -8,7 +8,7 @@ from dataclasses import replace
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.schemas.problems import merge_problems
-from rowlock.admin.status import by_urgency
+from rowlock.admin.status import sort_by_urgency
 from rowlock.model.admin.problems import Problem
 from rowlock.store.connections.database import Database
 from rowlock.web.page import PageContext
@@ -20,4 +20,4 @@ def causes(page: PageContext, find: Callable[[Connection, Database], Iterable[Pr
     def read(conn: Connection, db: Database) -> list[Problem]:
         return [replace(each, database=db.name) for each in find(conn, db)]
 
-    return by_urgency(merge_problems((each for found in page.scope.read(read).values() for each in found), ()))
+    return sort_by_urgency(merge_problems((each for found in page.scope.read(read).values() for each in found), ()))

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.admin.schemas.scope import listed
+from rowlock.admin.schemas.scope import format_names
 from rowlock.web.page import PageContext
 
 
@@ -42,4 +42,4 @@ def where(page: PageContext, names: Collection[str]) -> str:
 
 def left_out(failed: Collection[str]) -> str:
     """Return the sentence that names the schemas in which a change has failed, if there are any."""
-    return f" The change failed in {listed(failed)}. Try again there." if failed else ""
+    return f" The change failed in {format_names(failed)}. Try again there." if failed else ""

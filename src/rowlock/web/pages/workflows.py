@@ -7,7 +7,7 @@ from operator import attrgetter
 
 from starlette.responses import Response
 
-from rowlock.admin.schemas.sums import grouped
+from rowlock.admin.schemas.sums import group_across_schemas
 from rowlock.features.steps.positions import PositionCount, count_positions
 from rowlock.model.attempts.steps import Compensation
 from rowlock.web.page import FAILED, PageContext
@@ -28,7 +28,7 @@ def workflows(page: PageContext) -> Response:
         totals.update(in_schema)
         is_whole[database] = {job: listed[job] == in_schema[job] for job in in_schema}
     rows: dict[str, list[tuple[PositionCount, str, bool]]] = {}
-    for same in grouped(found, attrgetter("position")):
+    for same in group_across_schemas(found, attrgetter("position")):
         database, oldest = min(same, key=lambda pair: pair[1].oldest_at)
         total = oldest._replace(jobs=sum(each.jobs for _, each in same))
         # A schema may have more jobs at this position, if it has left the position or the workflow out.
