@@ -75,7 +75,7 @@ def measure(here: Place, schemas: int, times: int = 7) -> dict[str, float]:
         found = {"first": milliseconds("/")}
         _wait_for_diagnosis()
         for name, pause_s in {"/ diagnosing": 0, "/": math.inf}.items():
-            with mock.patch.object(status_cache, "REFRESH_S", pause_s):
+            with mock.patch.object(status_cache, "REFRESH_AFTER_S", pause_s):
                 found[name] = statistics.median(milliseconds("/") for _ in range(times))
             _wait_for_diagnosis()
         found |= {path: milliseconds(path) for path in PATHS}

@@ -518,7 +518,7 @@ def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTabl
 def test_a_list_of_pending_jobs_offers_to_prioritize(
     shop: App, ada: Visitor, eve: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D2
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 2)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 2)
     table.add(job="other")
     *_, last = table.add(3, job="flood")
     table.dead()
@@ -567,9 +567,9 @@ def test_a_preview_of_many_records_counts_those_that_match(
     shop.declared_jobs["post"].using(key="one").enqueue("b")
     path = "/change?action=replay&state=dead&error_class=mail.Refused"
     assert "Replay 4 jobs?" in ada.text(path)
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", 3)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN_JOBS", 3)
     assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 4)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 4)
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 
 

@@ -22,7 +22,7 @@ Create = Callable[..., App]
 @pytest.fixture(autouse=True)
 def wait_for_each_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_cache, "WAIT_S", 600)
-    monkeypatch.setattr(status_cache, "REFRESH_S", 600)
+    monkeypatch.setattr(status_cache, "REFRESH_AFTER_S", 600)
 
 
 @pytest.fixture

@@ -88,7 +88,7 @@ def test_an_attacker_locks_out_nobody_else(
 def test_guesses_with_forged_addresses_are_limited_and_logged(
     start: Callable[..., App], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: D3
-    monkeypatch.setattr(throttle, "PER_PEER", 2)
+    monkeypatch.setattr(throttle, "MAX_PER_PEER", 2)
     caplog.set_level(logging.INFO, "rowlock")
     dashboard = start().dashboard()
     log_in(Visitor(dashboard))

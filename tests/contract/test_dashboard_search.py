@@ -44,13 +44,13 @@ def slow_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FILTER_WINDOW", "STATE_WINDOW", "FILTER_SAMPLE", "SEARCH_WINDOW"):
         monkeypatch.setattr(scan, name, 3)
     monkeypatch.setattr("rowlock.web.pages.jobs.REFRESH_TIMEOUT_S", 0)
-    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 600)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_TIMEOUT_S", 600)
 
 
 @pytest.fixture
 def no_time(slow_refresh: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every scan stops after three jobs."""
-    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 0)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_TIMEOUT_S", 0)
 
 
 def listed(visitor: Visitor, path: str) -> list[int]:
@@ -113,7 +113,7 @@ def test_a_search_says_how_far_it_got(ada: Visitor, table: JobTable) -> None:  #
 def test_a_filter_finds_jobs_that_a_refresh_has_no_time_for(
     ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D5
-    monkeypatch.setattr("rowlock.web.pages.jobs.PAGE", 1)
+    monkeypatch.setattr("rowlock.web.pages.jobs.PAGE_SIZE", 1)
     ids: list[int] = []
     for _ in range(2):
         ids += table.add(job="rare", queue="mail", lock_name="ann", headers='{"tag":"vip"}')

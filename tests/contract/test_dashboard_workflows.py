@@ -104,7 +104,7 @@ def test_each_count_leads_to_its_jobs(app_factory: Callable[..., App], jobs: Job
 
 
 def test_schemas_are_summed_as_far_as_the_user_may_see_them(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: D7
-    monkeypatch.setattr("rowlock.web.pages.workflows.PAGE", 1)
+    monkeypatch.setattr("rowlock.web.pages.workflows.PAGE_SIZE", 1)
     app = Shop(["acme", "globex"]).app
 
     @app.job(name="nap")

@@ -42,7 +42,7 @@ ALL = ["default", "default.acme", "default.globex", "default.hooli"]
 @pytest.fixture(autouse=True)
 def wait_for_each_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_cache, "WAIT_S", 600)
-    monkeypatch.setattr(status_cache, "REFRESH_S", 600)
+    monkeypatch.setattr(status_cache, "REFRESH_AFTER_S", 600)
 
 
 @pytest.fixture
@@ -275,7 +275,7 @@ def test_a_preview_names_the_schemas_and_fixes_the_jobs(
     assert "default.acme 2 jobs default.globex 1 job" in ada.text(path)
     form = form_of(ada.get(path))
     shop.outage(t, {"acme": [9], "hooli": [9]})
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 2)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 2)
     assert "3 jobs purged" in ada.told(ada.post("/change", **form_of(ada.post("/change", **form))))
     assert dead(shop.app) == [0, 1, 0, 1]
 
@@ -489,7 +489,7 @@ def test_a_change_ends_although_several_schemas_fail(
 ) -> None:  # contract: V6, D2
     shop.outage(t, {"hooli": [1, 2]})
     form = form_of(ada.get("/change?action=purge&state=dead"))
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 1)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 1)
     for schema in "acme", "globex":
         with t.engine(schema).begin() as conn:
             conn.exec_driver_sql("ALTER TABLE rowlock_job RENAME TO broken")

@@ -131,7 +131,7 @@ def test_a_page_offers_what_works(shop: Shop, ids: dict[str, int], ada: Visitor)
 def test_a_preview_counts_only_what_will_change(
     shop: Shop, ids: dict[str, int], ada: Visitor, monkeypatch: pytest.MonkeyPatch, max_dry_run: int
 ) -> None:  # contract: U18
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", max_dry_run)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN_JOBS", max_dry_run)
     for action, state, heading in [
         ("replay", "dead", "Replay 5 jobs?"),
         ("replay", "cancelled", "Nothing to change"),

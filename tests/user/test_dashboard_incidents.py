@@ -140,7 +140,7 @@ def test_a_refresh_keeps_the_counts_that_it_has_no_time_for(
 ) -> None:  # contract: D5
     monkeypatch.setattr("rowlock.store.admin.scan.FILTER_SAMPLE", 3)
     monkeypatch.setattr("rowlock.web.pages.jobs.REFRESH_TIMEOUT_S", 0)
-    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_S", 600)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCH_TIMEOUT_S", 600)
     app = deploy()
 
     @app.job(name="shop.flood")
@@ -266,7 +266,7 @@ def test_a_customer_asks_about_one_order(deploy: Deploy, ann: Operator) -> None:
 def test_the_badge_refreshes_and_a_purge_continues_by_itself(
     deploy: Deploy, ann: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D2
-    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 2)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 2)
     app = deploy()
 
     @app.job(name="shop.flood")

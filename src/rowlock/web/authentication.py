@@ -21,13 +21,13 @@ from rowlock.model.settings.url import Password
 from rowlock.store.admin import logins
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick
-from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
+from rowlock.web.throttle import MAX_PER_CLIENT, Throttle, address_limits, client_and_peer
 from rowlock.worker.setup.application import AppView
 
-LOGIN = "rowlock_login"
-DEVICE = "rowlock_device"
-TOKEN = "rowlock_token"  # noqa: S105 - the name of a cookie
-MAX_AGE_S = {LOGIN: 7 * 86_400, DEVICE: 365 * 86_400}
+LOGIN_COOKIE = "rowlock_login"
+DEVICE_COOKIE = "rowlock_device"
+CSRF_COOKIE = "rowlock_token"
+COOKIE_MAX_AGE_S = {LOGIN_COOKIE: 7 * 86_400, DEVICE_COOKIE: 365 * 86_400}
 
 
 class PasswordGuard:
@@ -43,12 +43,12 @@ class PasswordGuard:
     def __init__(self, app: AppView, password: Password) -> None:
         password.check()
         self._app = app
-        self._setting = password
+        self._password_setting = password
         self._throttle = Throttle()
 
     @cached_property
     def _password(self) -> bytes:
-        return self._setting.resolve().encode()
+        return self._password_setting.resolve().encode()
 
     @cached_property
     def _key(self) -> bytes:
@@ -61,7 +61,7 @@ class PasswordGuard:
 
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""
-        cookie = self._verified(request, LOGIN)
+        cookie = self._verified_cookie(request, LOGIN_COOKIE)
         name = cookie and self._db.run(logins.user_name, _digest(cookie))
         return Access(name, act=True, payloads=True) if name else None
 
@@ -69,34 +69,36 @@ class PasswordGuard:
         """Start a session, and return the cookies to set. Raises HTTPException if the login is refused."""
         self.check_password(request, password.encode())
         self.log_out(request)
-        cookies = {kind: self._signed(kind, secrets.token_urlsafe(32)) for kind in (LOGIN, DEVICE)}
-        self._db.run(logins.add, _digest(cookies[LOGIN]), name, timedelta(seconds=MAX_AGE_S[LOGIN]))
-        log.info("dashboard login of %r from %r (peer %r)", name, *addresses(request))
+        cookies = {kind: self._sign(kind, secrets.token_urlsafe(32)) for kind in (LOGIN_COOKIE, DEVICE_COOKIE)}
+        self._db.run(
+            logins.add, _digest(cookies[LOGIN_COOKIE]), name, timedelta(seconds=COOKIE_MAX_AGE_S[LOGIN_COOKIE])
+        )
+        log.info("dashboard login of %r from %r (peer %r)", name, *client_and_peer(request))
         return cookies
 
     def check_password(self, request: Request, password: bytes) -> None:
         """Raise HTTPException if the password is wrong, or if this client has sent too many wrong ones."""
-        device = self._verified(request, DEVICE)
+        device = self._verified_cookie(request, DEVICE_COOKIE)
         failed = not hmac.compare_digest(password, self._password)
-        if not self._throttle.admit({device: PER_CLIENT} if device else address_limits(request), failed=failed):
+        if not self._throttle.admit({device: MAX_PER_CLIENT} if device else address_limits(request), failed=failed):
             raise HTTPException(429, "There were too many wrong passwords. Wait a minute, and try again.")
         if failed:
             # The name is left out, because people type their password into the wrong field.
-            log.warning("dashboard login with a wrong password from %r (peer %r)", *addresses(request))
+            log.warning("dashboard login with a wrong password from %r (peer %r)", *client_and_peer(request))
             raise HTTPException(403, "The password is wrong.")
 
     def log_out(self, request: Request) -> None:
         """End the request's session, if it has one."""
         if access := self(request):
-            self._db.run(logins.delete, _digest(cookie_of(request, LOGIN)))
+            self._db.run(logins.delete, _digest(cookie_of(request, LOGIN_COOKIE)))
             log.info("dashboard logout of %r", access.name)
 
-    def _signed(self, kind: str, value: str) -> str:
+    def _sign(self, kind: str, value: str) -> str:
         return f"{value}.{hmac.new(self._key, f'{kind}.{value}'.encode(), hashlib.sha256).hexdigest()}"
 
-    def _verified(self, request: Request, kind: str) -> str | None:
+    def _verified_cookie(self, request: Request, kind: str) -> str | None:
         cookie = cookie_of(request, kind)
-        expected = self._signed(kind, cookie.partition(".")[0])
+        expected = self._sign(kind, cookie.partition(".")[0])
         return cookie if hmac.compare_digest(cookie.encode(), expected.encode()) else None
 
 
@@ -118,7 +120,7 @@ class TokenGuard:
 
     def __init__(self) -> None:
         self.token = secrets.token_urlsafe(32)
-        self.cookie = f"{LOGIN}_local"
+        self.cookie = f"{LOGIN_COOKIE}_local"
         self.path = f"/{secrets.token_hex(16)}"
         """The path of the pages and the cookie. Browsers send a cookie to every port, so the path must be secret."""
         try:
@@ -161,16 +163,13 @@ def cookie_of(request: Request, name: str) -> str:
     return values[-1] if values else ""
 
 
-def token_of(request: Request) -> str:
+def csrf_token_of(request: Request) -> str:
     """Return the visitor's CSRF token, or a new one."""
-    return cookie_of(request, TOKEN) or secrets.token_urlsafe(32)
+    return cookie_of(request, CSRF_COOKIE) or secrets.token_urlsafe(32)
 
 
-def check_sender(request: Request, token: str) -> None:
-    """Check a form's origin and CSRF token.
-
-    Raises HTTPException.
-    """
+def check_csrf(request: Request, token: str) -> None:
+    """Check a form's origin and CSRF token. Raises HTTPException."""
     site = request.headers.get("sec-fetch-site")
     origin = request.headers.get("origin")
     # Fall back to Origin, because Sec-Fetch-Site is missing in old browsers and over plain HTTP.
@@ -178,6 +177,10 @@ def check_sender(request: Request, token: str) -> None:
         raise HTTPException(
             403, "This form was sent from another host. If you use a proxy, make it forward the Host header."
         )
-    own = cookie_of(request, TOKEN)
-    if site not in {None, "same-origin", "none"} or not own or not hmac.compare_digest(own.encode(), token.encode()):
+    expected = cookie_of(request, CSRF_COOKIE)
+    if (
+        site not in {None, "same-origin", "none"}
+        or not expected
+        or not hmac.compare_digest(expected.encode(), token.encode())
+    ):
         raise HTTPException(403, "This form wasn't sent from the dashboard, or is too old. Load the page again.")

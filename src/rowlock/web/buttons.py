@@ -1,4 +1,4 @@
-"""The actions that the dashboard offers for a job, by the table of transitions."""
+"""The actions that the dashboard offers for a job. They follow from the table of transitions."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ _TRANSITIONS = {  # the most common first
 }
 
 
-def offered(state: State) -> list[str]:
+def actions_for_state(state: State) -> list[str]:
     """Return the actions that can apply to jobs in this state."""
     return [action for action, choices in _TRANSITIONS.items() if any(state in each.sources for each in choices)]
 
 
-def allowed(actions: list[str], *records: JobRecord) -> list[str]:
+def allowed_actions(actions: list[str], *records: JobRecord) -> list[str]:
     """Return those of the actions that apply to at least one of the jobs."""
     return [each for each in actions if any(transitions.choose(job, *_TRANSITIONS[each]) for job in records)]
 
 
-def condition(action: str) -> str:
-    """Return the SQL condition that an action doesn't skip a job, if it is offered for the job's state."""
+def action_condition(action: str) -> str:
+    """Return the SQL condition for the jobs that an action changes. The caller must check their state."""
     applies = f"({' OR '.join(each.condition for each in _TRANSITIONS[action])})"
     return f"{applies} AND id NOT IN ({COMPENSATION_JOBS})" if action in {"cancel", "compensate", "purge"} else applies

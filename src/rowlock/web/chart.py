@@ -10,7 +10,7 @@ from rowlock.model.helpers.durations import humanize
 from rowlock.store.history import MINUTE, Counters, combined
 from rowlock.web.formatting import duration
 
-MIN_HEIGHT = 3.0
+MIN_HEIGHT_PERCENT = 3.0
 """The minimum height of a bar in percent, so that one attempt is visible beside thousands."""
 _ROUND_COUNTS = [digit * 10**power for power in range(12) for digit in (1, 2, 3, 5)]
 _ROUND_SECONDS = [
@@ -47,9 +47,9 @@ class Chart(NamedTuple):
     """The labels of the vertical axis, from the top down. They are evenly spaced, and end with 0."""
 
 
-def throughput(history: History) -> Chart:
+def throughput_chart(history: History) -> Chart:
     """Return the chart of succeeded and failed attempts."""
-    return _chart(
+    return _build_chart(
         "Throughput", history, lambda c: Bar(f"{c.succeeded:,} succeeded, {c.failed:,} failed", c.succeeded, c.failed)
     )
 
@@ -57,10 +57,10 @@ def throughput(history: History) -> Chart:
 def all_charts(history: History) -> list[Chart]:
     """Return the charts of throughput, failures, run time and waiting time."""
     return [
-        throughput(history),
-        _chart("Failures", history, lambda c: Bar(f"{c.failed:,} failed", 0, c.failed)),
-        _chart("Run time", history, lambda c: _time_bar(c.run_time), is_time=True),
-        _chart("Waiting time", history, lambda c: _time_bar(c.waiting_time), is_time=True),
+        throughput_chart(history),
+        _build_chart("Failures", history, lambda c: Bar(f"{c.failed:,} failed", 0, c.failed)),
+        _build_chart("Run time", history, lambda c: _time_bar(c.run_time), is_time=True),
+        _build_chart("Waiting time", history, lambda c: _time_bar(c.waiting_time), is_time=True),
     ]
 
 
@@ -73,26 +73,26 @@ def _time_bar(percentile: Callable[[int], timedelta | None]) -> Bar:
     return Bar(f"median {duration(median)}, p95 {duration(p95)}", normal, 0, (p95 - median).total_seconds())
 
 
-def _chart(title: str, history: History, measure: Callable[[Counters], Bar], *, is_time: bool = False) -> Chart:
+def _build_chart(title: str, history: History, measure: Callable[[Counters], Bar], *, is_time: bool = False) -> Chart:
     """Return one bar for each bucket, scaled so that the top of the axis is 100 percent."""
     first, second, *_ = history
     width = second - first
     unscaled = {at: measure(counters) for at, counters in history.items()}
     tallest = max(unscaled.values(), key=lambda bar: bar.height)
-    tick = _tick(tallest.height, is_time=is_time)
-    top = 2 * tick
+    tick = _round_tick(tallest.height, is_time=is_time)
+    axis_max = 2 * tick
     bars: list[Bar] = []
     for at, bar in unscaled.items():
-        failed = max(bar.failed / top * 100, MIN_HEIGHT) if bar.failed else 0.0
-        normal = min(max(bar.normal / top * 100, MIN_HEIGHT), 100 - failed) if bar.normal else 0.0
-        tail = max(bar.height / top * 100 - normal - failed, 0.0) if bar.tail else 0.0
+        failed = max(bar.failed / axis_max * 100, MIN_HEIGHT_PERCENT) if bar.failed else 0.0
+        normal = min(max(bar.normal / axis_max * 100, MIN_HEIGHT_PERCENT), 100 - failed) if bar.normal else 0.0
+        tail = max(bar.height / axis_max * 100 - normal - failed, 0.0) if bar.tail else 0.0
         bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed, tail))
     caption = f"peak {'minute' if width == MINUTE else humanize(width)}: {tallest.label}" if tallest.height else "none"
-    ticks = [duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (top, tick)]
+    ticks = [duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (axis_max, tick)]
     return Chart(title, bars, caption, len(bars) * width, combined(history.values()), [*ticks, "0"])
 
 
-def _tick(peak: float, *, is_time: bool) -> float:
+def _round_tick(peak: float, *, is_time: bool) -> float:
     """Return the smallest round count, or number of seconds, that is at least half of `peak`."""
     ticks = _ROUND_SECONDS if is_time else _ROUND_COUNTS
     return next((each for each in ticks if 2 * each >= peak), peak / 2)

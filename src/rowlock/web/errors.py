@@ -15,9 +15,9 @@ from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
 from rowlock.model.messages.log import log
 from rowlock.worker.monitoring.error_log import describe_error, log_failure
 
-URL_BYTES = 32_768
-HEADER_BYTES = 131_072  # a Kerberos ticket alone can have 64 kB
-_HEADER_OVERHEAD = 32  # as HTTP/2 counts it, so that the number of headers is bounded, too
+MAX_URL_BYTES = 32_768
+MAX_HEADER_BYTES = 131_072  # a Kerberos ticket alone can have 64 kB
+_HEADER_OVERHEAD_BYTES = 32  # as HTTP/2 counts it, so that the number of headers is bounded, too
 
 
 def refusal_if_too_large(scope: Scope) -> Response | None:
@@ -25,9 +25,9 @@ def refusal_if_too_large(scope: Scope) -> Response | None:
 
     It is plain text, because a page would read the request's cookies.
     """
-    if len(scope["path"]) + len(scope["query_string"]) > URL_BYTES:
+    if len(scope["path"]) + len(scope["query_string"]) > MAX_URL_BYTES:
         return PlainTextResponse("The URL is too long. Check the link.", 414)
-    if sum(len(name) + len(value) + _HEADER_OVERHEAD for name, value in scope["headers"]) > HEADER_BYTES:
+    if sum(len(name) + len(value) + _HEADER_OVERHEAD_BYTES for name, value in scope["headers"]) > MAX_HEADER_BYTES:
         return PlainTextResponse("The request's headers are too large. Delete this site's cookies.", 431)
     return None
 
@@ -46,7 +46,7 @@ def check_request(request: Request) -> None:
         raise HTTPException(404, "This id is too large. Check the link.")
 
 
-def report(request: Request, error: Exception) -> tuple[int, str]:
+def report_error(request: Request, error: Exception) -> tuple[int, str]:
     """Return the status and the message of an error page. Details that can contain secrets go only to the log."""
     match error:
         case HTTPException():

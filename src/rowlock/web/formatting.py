@@ -15,7 +15,7 @@ from rowlock.model.messages.error_text import innermost_frame
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 
-SHOWN = 100_000
+MAX_SHOWN_CHARS = 100_000
 """The maximum length of a payload or result that a page shows."""
 STATES = (*Phase, State.RUNNING, *Ending, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES: dict[str, str] = {
@@ -59,16 +59,20 @@ def ago(then: datetime) -> str:
     passed = datetime.now(UTC) - then
     if abs(passed) < timedelta(seconds=2):
         return "just now"
-    return f"in {humanize(_whole(-passed))}" if passed < timedelta(0) else f"{humanize(_whole(passed))} ago"
+    return (
+        f"in {humanize(_whole_seconds(-passed))}"
+        if passed < timedelta(0)
+        else f"{humanize(_whole_seconds(passed))} ago"
+    )
 
 
-def _whole(time: timedelta) -> timedelta:
+def _whole_seconds(time: timedelta) -> timedelta:
     return timedelta(seconds=max(int(time.total_seconds()), 1))
 
 
 def since(then: datetime) -> str:
     """Return the time elapsed since `then`, such as "5 min"."""
-    return humanize(_whole(datetime.now(UTC) - then))
+    return humanize(_whole_seconds(datetime.now(UTC) - then))
 
 
 def duration(span: timedelta | None) -> str:
@@ -78,7 +82,7 @@ def duration(span: timedelta | None) -> str:
     return "<1 ms" if span < timedelta(milliseconds=1) else humanize(span)
 
 
-def exact(then: datetime) -> str:
+def exact_time(then: datetime) -> str:
     """Return the full timestamp in UTC."""
     return f"{then.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
@@ -95,31 +99,31 @@ def job_count(count: int) -> str:
     return pluralize(count, "job")
 
 
-def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
+def summary_and_details(explanation: Explanation, record: JobRecord) -> tuple[str, str]:
     """Return a summary of a job's state, and the details."""
-    if why.reason is Reason.DEAD:
-        how = "It failed" if record.attempt == 1 else f"It failed {record.attempt} times"
+    if explanation.reason is Reason.DEAD:
+        headline = "It failed" if record.attempt == 1 else f"It failed {record.attempt} times"
         if not record.attempt or record.category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
-            how = f"It ended at attempt {record.attempt}" if record.attempt else "It has ended"
+            headline = f"It ended at attempt {record.attempt}" if record.attempt else "It has ended"
         category = record.category or "failed"
         cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES.get(category, category)
         place = f" in {frame}" if (frame := innermost_frame(record.error_location)) else ""
-        last = ": ".join(filter(None, ("The last time", f"{cause}{place}", record.error_summary)))
-        notes = "".join(f" {each[:1].upper()}{each[1:]}." for each in why.clauses[1:])
-        return f"{how}, and won't run again by itself.", with_stop(last) + notes if notes else last
-    worker = "worker " if why.state is State.RUNNING else ""
-    summary, *details = why.clauses
+        last_error = ": ".join(filter(None, ("The last time", f"{cause}{place}", record.error_summary)))
+        notes = "".join(f" {each[:1].upper()}{each[1:]}." for each in explanation.clauses[1:])
+        return f"{headline}, and won't run again by itself.", with_stop(last_error) + notes if notes else last_error
+    worker = "worker " if explanation.state is State.RUNNING else ""
+    summary, *details = explanation.clauses
     sentence = worker + summary
-    more = "; ".join(details)
-    return f"{sentence[:1].upper()}{sentence[1:]}.", f"{more[:1].upper()}{more[1:]}"
+    details_text = "; ".join(details)
+    return f"{sentence[:1].upper()}{sentence[1:]}.", f"{details_text[:1].upper()}{details_text[1:]}"
 
 
-def subject(problem: Problem) -> str:
-    """Return the id of a problem's batch, or the name of its schedule, which its command has: `batches show 7`."""
+def batch_or_schedule(problem: Problem) -> str:
+    """Return a problem's batch id or schedule name. It is the third word of its command, as in `batches show 7`."""
     return problem.command[2]
 
 
-def headers(record: JobRecord) -> dict[str, str]:
+def user_headers(record: JobRecord) -> dict[str, str]:
     """Return a job's headers except Rowlock's own."""
     return {name: value for name, value in record.headers.items() if not name.startswith(OWN_HEADER_PREFIX)}
 
@@ -132,19 +136,19 @@ def task_id(record: JobRecord) -> str | None:
 
 
 def short_call(stored: bytes) -> str:
-    """Return the arguments in the payload of a task, or in its start, as one short line such as `7, note="urgent"`."""
+    """Return a task's arguments as one short line such as `7, note="urgent"`. The payload may be truncated."""
     text = stored.decode("utf-8", "replace").removeprefix('{"args":')
     decoder = json.JSONDecoder()
-    with suppress(ValueError, AttributeError, TypeError, RecursionError):  # they are truncated
+    with suppress(ValueError, AttributeError, TypeError, RecursionError):  # a truncated payload
         args, end = decoder.raw_decode(text)
         kwargs, _ = decoder.raw_decode(text[end:].removeprefix(',"kwargs":'))
-        shown = [shortened(json.dumps(each, ensure_ascii=False), 80) for each in args]
-        text = ", ".join(filter(None, [*shown, short_arguments(json.dumps(kwargs).encode())]))
+        short_args = [shortened(json.dumps(each, ensure_ascii=False), 80) for each in args]
+        text = ", ".join(filter(None, [*short_args, short_arguments(json.dumps(kwargs).encode())]))
     return shortened(text, 200)
 
 
 def short_arguments(stored: bytes) -> str:
-    """Return a payload, or its start, as one short line such as `order=7, note="urgent"`."""
+    """Return a job's arguments as one short line such as `order=7, note="urgent"`. The payload may be truncated."""
     text = stored.decode("utf-8", "replace")
     with suppress(ValueError, AttributeError, RecursionError):  # truncated, or not an object
         text = ", ".join(
@@ -153,14 +157,14 @@ def short_arguments(stored: bytes) -> str:
     return shortened(text, 200)
 
 
-def readable(stored: bytes) -> str:
+def format_stored(stored: bytes) -> str:
     """Format a payload or a result for display. JSON is indented."""
     if not stored:
         return "Erased when the job succeeded."
     text = stored.decode("utf-8", "backslashreplace")
-    if len(text) <= SHOWN:
+    if len(text) <= MAX_SHOWN_CHARS:
         try:
             return json.dumps(json.loads(text), indent=2, ensure_ascii=False)
         except (ValueError, RecursionError):
             return text
-    return f"{text[:SHOWN]}…\n({len(text):,} characters in all)"
+    return f"{text[:MAX_SHOWN_CHARS]}…\n({len(text):,} characters in all)"

@@ -35,10 +35,12 @@ def visible_failure(access: Access, failure: SharedFailure) -> SharedFailure:
     return replace(failure, latest=visible_record(access, failure.latest))
 
 
-def visible_explanation(access: Access, why: Explanation) -> Explanation:
+def visible_explanation(access: Access, explanation: Explanation) -> Explanation:
     """Return the explanation without the name of a lock or limit, unless this reader may see it."""
-    if access.payloads or why.reason not in {Reason.LOCKED, Reason.LIMITED}:
-        return why
-    what = f"lock, which job {why.facts['holder']} has now" if why.reason is Reason.LOCKED else "limit"
-    sentence = f"it is due, and waits for its {what}"
-    return replace(why, sentence=sentence, clauses=(sentence,), facts={})
+    if access.payloads or explanation.reason not in {Reason.LOCKED, Reason.LIMITED}:
+        return explanation
+    obstacle = (
+        f"lock, which job {explanation.facts['holder']} has now" if explanation.reason is Reason.LOCKED else "limit"
+    )
+    sentence = f"it is due, and waits for its {obstacle}"
+    return replace(explanation, sentence=sentence, clauses=(sentence,), facts={})

@@ -22,7 +22,7 @@ _FILES = {
 
 async def static_file(request: Request) -> Response:
     """Return the file that the path names. Raises HTTPException."""
-    if (found := _FILES.get(request.path_params["name"])) is None:
+    if (file := _FILES.get(request.path_params["name"])) is None:
         raise HTTPException(404)
-    content, media_type = found
+    content, media_type = file
     return Response(content, media_type=media_type)

@@ -12,10 +12,10 @@ from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.row_format import MAX_CHECKED
 from rowlock.worker.setup.application import AppView
 
-REFRESH_S = 10
+REFRESH_AFTER_S = 10
 MAX_AGE_S = 60
 WAIT_S = 0.7
-"""How long after its start a request waits if there is no recent diagnosis."""
+"""How long a request waits for a new diagnosis if there is no recent one. It counts from the request's start."""
 
 
 class StatusCache:
@@ -38,7 +38,7 @@ class StatusCache:
         """
         with self._lock:
             is_stale = self._age_s > MAX_AGE_S or self._started_at < self._changed_at
-            if self._thread is None or (not self._thread.is_alive() and (is_stale or self._age_s > REFRESH_S)):
+            if self._thread is None or (not self._thread.is_alive() and (is_stale or self._age_s > REFRESH_AFTER_S)):
                 self._thread = threading.Thread(target=self._refresh, name="rowlock-status", daemon=True)
                 self._thread.start()
             thread = self._thread

@@ -11,8 +11,9 @@ from time import monotonic
 from starlette.requests import Request
 
 WINDOW_S = 60
-PER_CLIENT = 10
-PER_PEER = 300
+MAX_PER_CLIENT = 10
+"""How many wrong passwords one client may send within `WINDOW_S`."""
+MAX_PER_PEER = 300
 """The limit for all clients behind one TCP peer. It bounds the guesses of a client that forges X-Forwarded-For."""
 
 
@@ -41,7 +42,7 @@ class Throttle:
             return True
 
 
-def addresses(request: Request) -> tuple[str, str]:
+def client_and_peer(request: Request) -> tuple[str, str]:
     """Return the address of the client, as the nearest proxy reports it, and that of the TCP peer."""
     peer = request.client.host if request.client else "unknown"
     forwarded = ",".join(request.headers.getlist("x-forwarded-for")).rpartition(",")[2].strip()
@@ -50,8 +51,8 @@ def addresses(request: Request) -> tuple[str, str]:
 
 def address_limits(request: Request) -> dict[str, int]:
     """Return the limits for a browser that hasn't logged in before."""
-    client, peer = map(_network, addresses(request))
-    return {f"{client} via {peer}": PER_CLIENT, peer: PER_PEER}
+    client, peer = map(_network, client_and_peer(request))
+    return {f"{client} via {peer}": MAX_PER_CLIENT, peer: MAX_PER_PEER}
 
 
 def _network(host: str) -> str:

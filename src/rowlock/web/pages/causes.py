@@ -14,10 +14,12 @@ from rowlock.store.connections.database import Database
 from rowlock.web.page import PageContext
 
 
-def causes(page: PageContext, find: Callable[[Connection, Database], Iterable[Problem]]) -> Sequence[Problem]:
+def find_causes(page: PageContext, find: Callable[[Connection, Database], Iterable[Problem]]) -> Sequence[Problem]:
     """Return what `find` reports in the page's schemas. Schemas with the same problem share one."""
 
     def read(conn: Connection, db: Database) -> list[Problem]:
         return [replace(each, database=db.name) for each in find(conn, db)]
 
-    return sort_by_urgency(merge_problems((each for found in page.scope.read(read).values() for each in found), ()))
+    return sort_by_urgency(
+        merge_problems((each for problems in page.scope.read(read).values() for each in problems), ())
+    )

@@ -23,9 +23,9 @@ PERIODS = {
 
 def charts(page: PageContext) -> Response:
     """Show throughput, failures, run time and waiting time, and their totals for each job."""
-    wanted = checked_values({name: page.raw_param(name) for name in ("job", "queue")})
-    job = wanted.get("job")
-    queue = wanted.get("queue")
+    filter_values = checked_values({name: page.raw_param(name) for name in ("job", "queue")})
+    job = filter_values.get("job")
+    queue = filter_values.get("queue")
     period = page.param("period")
     if not period:  # a nightly job has nothing to show for the last hour
         period = "1h" if page.db.run(totals, PERIODS["1h"][1], queue, job, limit=1) else "24h"

@@ -22,17 +22,19 @@ def confirmed_schemas(page: PageContext) -> list[str] | None:
     return list(dict.fromkeys(names))
 
 
-def ask(page: PageContext, path: str, question: str, button: str, *fields: str) -> Response:
+def ask_for_schemas(page: PageContext, path: str, question: str, button: str, *fields: str) -> Response:
     """Show a form that names the schemas, and sends these fields of the request to `path` again.
 
     It offers the schemas of the request, or else all.
     """
     values = {name: page.raw_param(name) or "" for name in fields}
     schemas = list(dict.fromkeys(page.params("schema") or page.scope.databases))
-    return page.render("confirmation.html", schemas=schemas, at=path, question=question, button=button, fields=values)
+    return page.render(
+        "confirmation.html", schemas=schemas, menu_path=path, question=question, button=button, fields=values
+    )
 
 
-def where(page: PageContext, names: Collection[str]) -> str:
+def schemas_phrase(page: PageContext, names: Collection[str]) -> str:
     """Return the words that say in which schemas something has changed. Without tenants, there are none."""
     if not page.scope.has_several:
         return f" in schema {page.database}" if page.is_one_schema else ""
@@ -40,6 +42,6 @@ def where(page: PageContext, names: Collection[str]) -> str:
     return f" in all {total:,} schemas" if len(names) == total else f" in {len(names):,} of {total:,} schemas"
 
 
-def left_out(failed: Collection[str]) -> str:
+def failure_notice(failed: Collection[str]) -> str:
     """Return the sentence that names the schemas in which a change has failed, if there are any."""
     return f" The change failed in {format_names(failed)}. Try again there." if failed else ""

@@ -17,20 +17,20 @@ from rowlock.web.redaction import visible_failure
 
 def failures(page: PageContext) -> Response:
     """Show retrying, dead and blocked jobs, grouped by job and error, and the failed rows of queue tables."""
-    queues, found = survey_all(page.scope, page.views.app, counted=())
-    groups = [visible_failure(page.access, each) for each in found]
+    queues, unredacted = survey_all(page.scope, page.views.app, counted=())
+    groups = [visible_failure(page.access, each) for each in unredacted]
     ended = [each for each in groups if each.state is not State.PENDING]
     tables = [each for each, _ in queues if each.table]
     return page.render(
         "failures.html",
-        retrying=_shown([each for each in groups if each.state is State.PENDING]),
-        ended=_shown(ended),
+        retrying=_groups_to_show([each for each in groups if each.state is State.PENDING]),
+        ended=_groups_to_show(ended),
         tables=[each for each in tables if each.dead or each.pending.retrying or each.unreadable],
         badge=sum(each.count - each.compensated for each in ended) + sum(each.dead for each in tables),
     )
 
 
-def _shown(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:
-    """Return the latest and the largest of these groups, which come latest first, and the number of jobs in all."""
+def _groups_to_show(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:
+    """Return the latest and the largest groups, and the total number of jobs. `groups` must be sorted latest first."""
     named = [each for each in groups if each.job != OTHERS]
     return cut(named, lambda _: 0, lambda each: each.compensated - each.count), sum(each.count for each in groups)

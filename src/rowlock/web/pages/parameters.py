@@ -10,31 +10,31 @@ from rowlock.model.admin.job_filter import FILTERS, JobFilter
 from rowlock.model.helpers.validation import parsed_id
 from rowlock.web.page import PageContext
 
-PAGE = 50
+PAGE_SIZE = 50
 """The maximum number of rows of a list."""
 
 
 def job_filter(page: PageContext) -> JobFilter:
     """Return the job filter that the request specifies. It matches only fields that the user may see."""
-    given: dict[str, object] = {}
-    for name, each in FILTERS.items():
-        keeps_spaces = each.type is str and (each.column is not None or name in {"step", "header"})
+    values: dict[str, object] = {}
+    for name, field in FILTERS.items():
+        keeps_spaces = field.type is str and (field.column is not None or name in {"step", "header"})
         text = page.raw_param(name) if keeps_spaces else page.param(name)
         if text is None:
             continue
-        if each.type is bool and text != "yes":
+        if field.type is bool and text != "yes":
             raise HTTPException(400, f'The filter "{name}" can only be "yes". Check the link.')
-        if each.has_arguments and not page.access.payloads:
+        if field.has_arguments and not page.access.payloads:
             raise HTTPException(
                 403, f"{page.access.name} may not see arguments, and so can't filter by {name}. Remove that filter."
             )
-        given[name] = whole_number(text) if each.type is int else text
-    if "search" in given and not page.access.payloads:
-        given["search_payloads"] = False
-    return cast("JobFilter", given)
+        values[name] = parse_whole_number(text) if field.type is int else text
+    if "search" in values and not page.access.payloads:
+        values["search_payloads"] = False
+    return cast("JobFilter", values)
 
 
-def whole_number(text: str | None) -> int | None:
+def parse_whole_number(text: str | None) -> int | None:
     """Parse an optional parameter as a non-negative integer. Raises HTTPException (400) if it is invalid."""
     number = None if text is None else parsed_id(text)
     if text is not None and number is None:

@@ -21,7 +21,7 @@ def cut(rows: Sequence[T], *orders: Callable[[T], Any], limit: int = MAX_ROWS) -
 
 
 def cut_queues(queues: Sequence[tuple[QueueInfo, list[str]]]) -> list[tuple[QueueInfo, list[str]]]:
-    """Return the queues to show. `survey` has cut those of each schema alike, but not idle ones or their sum."""
+    """Return the queues to show. `survey` cuts each schema's list, but idle queues and other schemas add to it."""
     return cut(
         [row for row in queues if row[0].name != OTHERS],
         lambda row: (not row[0].table, not row[0].paused_at, -sum(each.count for each in row[0].counts)),

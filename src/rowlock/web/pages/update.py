@@ -12,7 +12,7 @@ from rowlock.model.jobs.enqueue_options import EARLIEST
 from rowlock.store.admin.records import phase_of
 from rowlock.store.sql_context import database_now
 from rowlock.web.page import PageContext
-from rowlock.web.pages.parameters import whole_number
+from rowlock.web.pages.parameters import parse_whole_number
 
 
 def form(page: PageContext) -> Response:
@@ -30,16 +30,16 @@ def form(page: PageContext) -> Response:
 def update(page: PageContext) -> Response:
     """Change the values that the user has filled in."""
     id = page.path["id"]
-    time = page.param("run_at")
-    if time is not None and page.param("delay") is not None:
+    run_at_text = page.param("run_at")
+    if run_at_text is not None and page.param("delay") is not None:
         raise HTTPException(400, "Fill in either a time or a delay, not both.")
     try:
-        run_at = None if time is None else datetime.fromisoformat(f"{time}Z").astimezone(UTC)
+        run_at = None if run_at_text is None else datetime.fromisoformat(f"{run_at_text}Z").astimezone(UTC)
     except ValueError:
         raise HTTPException(400, "Enter the time in UTC, such as 2027-01-31T09:00.") from None
     if run_at is not None and run_at < EARLIEST:  # it would mean now
         raise HTTPException(400, f"The year {run_at.year} is long past. Enter all four digits of the year.")
-    priority = whole_number(page.param("priority"))
+    priority = parse_whole_number(page.param("priority"))
     page.views.jobs.update(
         id,
         run_at=run_at,

@@ -11,6 +11,6 @@ from rowlock.web.pages.truncation import cut
 
 def workers(page: PageContext) -> Response:
     """List the worker processes, and what they do."""
-    found = sum_workers(page.scope.each(lambda name: page.views.workers.list(database=name)))
-    shown = cut(found, lambda each: each.is_alive, lambda each: (-sum(each.running.values()), not each.is_alive))
-    return page.render("workers.html", workers=shown, total=len(found))
+    all_workers = sum_workers(page.scope.each(lambda name: page.views.workers.list(database=name)))
+    shown = cut(all_workers, lambda each: each.is_alive, lambda each: (-sum(each.running.values()), not each.is_alive))
+    return page.render("workers.html", workers=shown, total=len(all_workers))

@@ -1,12 +1,12 @@
 // Pages work without this file. It pauses the automatic refresh during input, and adds form shortcuts.
 "use strict";
 
-const chosen = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
-const opened = () => document.activeElement?.closest("#filters, #signal") !== null || document.querySelector("#signal [name=value]")?.value;
+const hasSelection = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
+const isEditing = () => document.activeElement?.closest("#filters, #signal") !== null || document.querySelector("#signal [name=value]")?.value;
 
 // A page refreshes only while somebody sees it, and never while they choose records or type a filter or a signal.
 document.addEventListener("htmx:before:request", (event) => {
-  if (document.hidden || chosen() || opened()) event.preventDefault();
+  if (document.hidden || hasSelection() || isEditing()) event.preventDefault();
 });
 
 document.addEventListener("htmx:after:request", (event) => {
