@@ -164,8 +164,8 @@ def history(
     starts = _starts(conn, db, period)
     c = schema.history.c
     sums = _sums(starts, period.width, queue, job, bins=bins).add_columns(c.at).group_by(c.at)
-    found = {at: Counters.of(map(int, numbers)) for *numbers, at in fetch(conn, sums)}
-    return {at: found.get(at, Counters()) for at in starts}
+    counters = {at: Counters.of(map(int, numbers)) for *numbers, at in fetch(conn, sums)}
+    return {at: counters.get(at, Counters()) for at in starts}
 
 
 def totals(

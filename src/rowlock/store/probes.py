@@ -45,8 +45,8 @@ def seconds_until_work_in(
     # Citus sends each CTE to its node as a whole. It would take a subquery apart, and refuse the recursive ones.
     parts = ",\n".join(f"schema{n} AS ({qualified(each, one.text)})" for n, each in enumerate(schemas))
     rows = " UNION ALL ".join(f"SELECT {n} AS n, schema{n}.* FROM schema{n}" for n in range(len(schemas)))
-    found = fetch(conn, _text(f"WITH {parts}\n{rows}"), _params(db, probes))
-    return [_seconds(db, probes, row[1:]) for row in sorted(found)]
+    results = fetch(conn, _text(f"WITH {parts}\n{rows}"), _params(db, probes))
+    return [_seconds(db, probes, row[1:]) for row in sorted(results)]
 
 
 def _params(db: SqlContext, probes: Sequence[Probe]) -> dict[str, object]:

@@ -37,13 +37,13 @@ def id_at_position(db: SqlContext, position: int = 1) -> str:
 def ids_at_position(conn: Connection, db: SqlContext, ids: Collection[int], position: int = 1) -> dict[int, int]:
     """Return for each of these jobs the id at this `position` among those of its lock. Leave out jobs without one."""
     dialect = db.dialect
-    found = dict[int, int]()
+    other_ids = dict[int, int]()
     for part in batched(list(ids), dialect.max_batch):
         statement = f"""
 SELECT t.id, {id_at_position(db, position)} AS other_id
   FROM rowlock_job t {dialect.index_hints.by_id} WHERE t.id {dialect.in_ids(part)} AND t.ordered = 1"""
-        found |= {row.id: row.other_id for row in fetch(conn, uncached(statement)) if row.other_id is not None}
-    return found
+        other_ids |= {row.id: row.other_id for row in fetch(conn, uncached(statement)) if row.other_id is not None}
+    return other_ids
 
 
 def out_of_turn(conn: Connection, db: SqlContext, jobs: Sequence[Candidate]) -> set[int]:

@@ -37,8 +37,8 @@ class SchemaChange(ABC):
     table: str
 
     @abstractmethod
-    def statements(self, conn: Connection, db: SqlContext, there: set[str], /) -> list[str]:
-        """Return the SQL that is left to run, given the table's `parts`. Update `there` to what it leaves."""
+    def statements(self, conn: Connection, db: SqlContext, existing: set[str], /) -> list[str]:
+        """Return the SQL that is left to run. Update `existing`, the table's `parts`, as if that SQL had run."""
 
     def run(self, conn: Connection, db: SqlContext, _position: int, /) -> int | None:
         """Run the step, or its next chunk, from a position (initially 0). Return the next position, or None if done."""
@@ -120,10 +120,10 @@ class AddColumn(SchemaChange):
     column: Column[Any]
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
-        if self.column.name in there:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+        if self.column.name in existing:
             return []
-        there.add(self.column.name)
+        existing.add(self.column.name)
         return [_alter(db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.added_column(self.column)}")]
 
 
@@ -134,10 +134,10 @@ class DropColumn(SchemaChange):
     name: str
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
-        if self.name not in there:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+        if self.name not in existing:
             return []
-        there.remove(self.name)
+        existing.remove(self.name)
         return [_alter(db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")]
 
 
@@ -146,8 +146,8 @@ class DropTable(SchemaChange):
     """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, before the steps."""
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
-        there.clear()
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+        existing.clear()
         return [f"DROP TABLE {db.dialect.in_schema(db, self.table)}"]
 
 
@@ -160,7 +160,7 @@ class Backfill(SchemaChange):
     batch_size: int = 1_000
 
     @override
-    def statements(self, conn: Connection, db: SqlContext, _there: set[str]) -> list[str]:
+    def statements(self, conn: Connection, db: SqlContext, _existing: set[str]) -> list[str]:
         if not db.dialect.catalog.has_table(conn, db, self.table):  # the script creates it
             return [self._update(db, "> 0")]
         updates = list[str]()
@@ -198,13 +198,13 @@ class CreateIndex(SchemaChange):
         self.table = self.index.table
 
     @override
-    def statements(self, conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
+    def statements(self, conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
-        drop = DropIndex(self.table, self.index.name).statements(conn, db, there)
+        drop = DropIndex(self.table, self.index.name).statements(conn, db, existing)
         catalog = db.dialect.catalog
         if not catalog.definitions.shape(self.index)[0]:
             return drop
-        there.add(self.index.name)
+        existing.add(self.index.name)
         return drop + catalog.online_ddl.create_index(catalog.definitions.index(self.index))
 
 
@@ -215,10 +215,10 @@ class DropIndex(SchemaChange):
     name: str
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, there: set[str]) -> list[str]:
-        if self.name not in there:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+        if self.name not in existing:
             return []
-        there.remove(self.name)
+        existing.remove(self.name)
         return db.dialect.catalog.online_ddl.drop_index(db.dialect.in_schema(db, ""), self.table, self.name)
 
 

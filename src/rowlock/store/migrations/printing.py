@@ -26,26 +26,26 @@ def upgrade(
     online = db.dialect.catalog.online_ddl
     limit_wait = online.limit_lock_wait(lock_wait_s)
     tables = {*schema.metadata.tables, *(step.table for each in pending for step in each.steps)}
-    there = {table: parts(conn, db, table) for table in tables}
-    statements = list(_new_tables(conn, db, there)) if pending else []
+    existing = {table: parts(conn, db, table) for table in tables}
+    statements = list(_new_tables(conn, db, existing)) if pending else []
     for each in pending:
-        statements += _migration(conn, db, each, there, limit_wait)
-    if repairs := [ddl for name, ddl in final.items() if not any(name in names for names in there.values())]:
+        statements += _migration(conn, db, each, existing, limit_wait)
+    if repairs := [ddl for name, ddl in final.items() if not any(name in names for names in existing.values())]:
         statements += limit_wait + repairs
     if not statements:
         return ["-- Rowlock's tables are up to date."]
     return [_ADVICE, *online.script_start(lock_wait_s), *(f"{qualified(db, statement)};" for statement in statements)]
 
 
-def _new_tables(conn: Connection, db: SqlContext, there: Mapping[str, set[str]]) -> Iterator[str]:
+def _new_tables(conn: Connection, db: SqlContext, existing: Mapping[str, set[str]]) -> Iterator[str]:
     for table in objects.missing_tables(conn, db):
         created = objects.statements(db, [table])
-        there[table].update(created, db.dialect.catalog.definitions.column_names(schema.metadata.tables[table]))
+        existing[table].update(created, db.dialect.catalog.definitions.column_names(schema.metadata.tables[table]))
         yield from created.values()
 
 
 def _migration(
-    conn: Connection, db: SqlContext, migration: Migration, there: Mapping[str, set[str]], limit_wait: list[str]
+    conn: Connection, db: SqlContext, migration: Migration, existing: Mapping[str, set[str]], limit_wait: list[str]
 ) -> Iterator[str]:
     key = meta.literal(migration.key)
     progress = meta.read(conn, db).get(migration.key)
@@ -56,8 +56,8 @@ def _migration(
     record = f"UPDATE rowlock_meta SET value = '{{}}' WHERE name = {key} AND value <> '{meta.DONE}'"
     done = 0 if progress is None else int(progress.split()[0])
     for number, step in enumerate(migration.steps[done:], done + 1):
-        if there[step.table]:
+        if existing[step.table]:
             yield from limit_wait
-            yield from step.statements(conn, db, there[step.table])
+            yield from step.statements(conn, db, existing[step.table])
             yield record.format(f"{number} 0")
     yield record.format(meta.DONE)
