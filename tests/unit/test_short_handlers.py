@@ -38,7 +38,7 @@ async def test_a_handler_that_exchanges_messages_counts_as_short_for_longer(
     attempt.load(JobRegistry(harness.app, harness.db, command=command).spec_of(attempt.record))
     attempt.begun = 1.0
     attempt.ended = 1.0 + took_s
-    attempt.leave()
+    attempt.free_slot()
 
     monkeypatch.setattr(harness.slots, "until", until := AsyncMock())
     await harness.slots.let_short_handlers_end(1)

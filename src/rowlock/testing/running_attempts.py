@@ -56,7 +56,7 @@ class RunningAttempts:
     def begin(self, context: Context) -> None:
         """Add the current attempt. Called on its thread or task, just before its handler."""
         attempt = cast("Attempt", current.get())
-        for part in attempt.parts:
+        for part in attempt.record_attempts:
             part.renewed(math.inf)  # only the test clock can expire the lease
         self._running[attempt.token] = _Running(attempt, context, self._clock.now(), self._clock.base_time())
 
@@ -108,7 +108,7 @@ class RunningAttempts:
         if target - running.renewed_at < timedelta(milliseconds=renew_after_ms):
             return []
         lease_ms = whole_ms(target - self._clock.now()) + attempt.record.lease_ms
-        parts = {part.id: part for part in attempt.parts if not part.closed}
+        parts = {part.id: part for part in attempt.record_attempts if not part.closed}
         lease_refs = [LeaseRef(part.id, part.token, lease_ms) for part in parts.values()]
         try:
             result = db.run(leases.renew, lease_refs)

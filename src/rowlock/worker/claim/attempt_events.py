@@ -8,7 +8,7 @@ from rowlock.model.attempts.settlement import Settlement, State, retry_later
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import reports
-from rowlock.worker.attempts.attempt import Attempt, Cause
+from rowlock.worker.attempts.attempt import Attempt, CauseOfDeath
 from rowlock.worker.monitoring.events import Event
 
 
@@ -19,7 +19,7 @@ def claimed(attempt: Attempt, waited_s: float) -> None:
         _emit("claimed", attempt, seconds=waited_s, state="running")
 
 
-def settled(attempt: Attempt, settlement: Settlement, result: SettleResult, cause: Cause) -> None:
+def settled(attempt: Attempt, settlement: Settlement, result: SettleResult, cause: CauseOfDeath) -> None:
     """Report what the store has written, and call the features' `after_settlement` hooks."""
     resources = attempt.owner.resources
     if result is SettleResult.REFUSED:

@@ -121,8 +121,8 @@ class ClaimsInDoubt:
     async def _search(self) -> None:
         db = self._slots.db
         tickets = list(self._sent())
-        found = await db.aread(self._source.find_claimed, tickets) if tickets else []
-        for ticket, records in zip(tickets, found, strict=True):
+        claimed = await db.aread(self._source.find_claimed, tickets) if tickets else []
+        for ticket, records in zip(tickets, claimed, strict=True):
             if not records or (claim := self._claims.get(ticket)) is None:
                 continue
             if claim.failed_at == inf and not self._slots.resources.draining:

@@ -117,7 +117,7 @@ class WriterClaimer:
         self.writer = writer
         self._slots = slots
         self._claimer = claimer
-        slots.add_leave_callback(self._leave)
+        slots.add_slot_freed_callback(self._leave)
 
     @property
     def claimed_limited(self) -> bool:

@@ -31,10 +31,10 @@ def _descendants(pid: int) -> list[int]:
         with suppress(OSError, ValueError):
             parent = int(each.read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[1])
             parents.setdefault(parent, []).append(int(each.parent.name))
-    found = [pid]
-    for each in found:
-        found += parents.get(each, ())
-    return found[1:]
+    family = [pid]
+    for each in family:
+        family += parents.get(each, ())
+    return family[1:]
 
 
 class Guard:

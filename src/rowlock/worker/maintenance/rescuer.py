@@ -26,7 +26,7 @@ LONGEST_PAUSE_S = 5.0
 class Rescuer(Service):
     """A service that polls for expired leases, four times per shortest lease and at least every 5 s.
 
-    `on_found` gets the queues of requeued records, so that this worker can claim them at once.
+    `on_found` gets the queues of requeued jobs, so that this worker can claim them at once.
     """
 
     def __init__(

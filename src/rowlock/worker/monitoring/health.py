@@ -121,8 +121,8 @@ class Health:
         """
         if optional:
             self._optional.add(name)
-        found = self.beats.get(name)
-        return found if found is not None else self.beats.setdefault(name, LoopHeartbeat(name, within))
+        heartbeat = self.beats.get(name)
+        return heartbeat if heartbeat is not None else self.beats.setdefault(name, LoopHeartbeat(name, within))
 
     def loops(self) -> tuple[HealthStatus, dict[str, LoopReport]]:
         """Return the status and each loop's report. The status is "failing" if a loop of a started worker fails."""

@@ -156,11 +156,11 @@ class Tally:
     def series(self, queue: str, job: str, database: str = "") -> Series:
         """Return the counters of a job in a queue. They are per database, because each stores its own history."""
         known = self._series[database]
-        found = known.get((queue, job))
-        if found is None:
+        series = known.get((queue, job))
+        if series is None:
             pair = (queue, job) if len(known) < MAX_SERIES else OTHERS
-            found = known.setdefault(pair, Series(*pair))
-        return found
+            series = known.setdefault(pair, Series(*pair))
+        return series
 
     def of_database(self, database: str) -> dict[tuple[str, str], Series]:
         """Return one database's series, by queue and job."""
@@ -235,7 +235,7 @@ class Meter:
             samples = tuple(value(series).sample(series.labels) for series in every if series.claimed)
             return Metric(name, "histogram", help, pair, samples)
 
-        found = [
+        metrics = [
             counter("rowlock_enqueued", "Jobs written", lambda s: s.enqueued),
             counter("rowlock_duplicates", "Enqueues skipped because a job has the same key", lambda s: s.duplicates),
             counter("rowlock_claimed", "Attempts started", lambda s: s.claimed),
@@ -253,7 +253,7 @@ class Meter:
             histogram("rowlock_queue_latency_seconds", "Time that a due job waited for its claim", lambda s: s.latency),
             histogram("rowlock_handler_seconds", "Handler run time", lambda s: s.seconds),
         ]
-        return {metric.name: metric for metric in found}
+        return {metric.name: metric for metric in metrics}
 
     def _every(self) -> list[Series]:
         self._after_fork()

@@ -29,11 +29,11 @@ def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
             if beat.at is not None:
                 silent[beat.name] = max(silent.get(beat.name, 0.0), now - beat.at)
     lasting = (({"loop": loop}, count) for loop, count in failures.items())
-    found = (
+    metrics = (
         gauge("rowlock_slots", "Attempts that may run at once", "queue", slots),
         gauge("rowlock_running", "Attempts whose handler is still running", "queue", running),
         gauge("rowlock_settling", "Finished attempts whose outcome isn't saved yet", "database", waiting),
         metric("rowlock_loop_failures", "counter", "Failures of each loop", ("loop",), lasting),
         gauge("rowlock_loop_silent_seconds", "Time since each loop's last heartbeat", "loop", silent),
     )
-    return {metric.name: metric for metric in found}
+    return {metric.name: metric for metric in metrics}

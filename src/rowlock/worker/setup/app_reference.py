@@ -22,16 +22,16 @@ class AppReference(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> AppReference | None:
         """Return the reference, or None if the text isn't one. As in gunicorn, arguments must be literals."""
-        found = _REFERENCE.fullmatch(text)
-        if found is None:
+        parsed = _REFERENCE.fullmatch(text)
+        if parsed is None:
             return None
-        if found[3] is None:
-            return cls(found[1], found[2] or "")
+        if parsed[3] is None:
+            return cls(parsed[1], parsed[2] or "")
         try:
-            match ast.parse(f"factory{found[3]}", mode="eval").body:
+            match ast.parse(f"factory{parsed[3]}", mode="eval").body:
                 case ast.Call(ast.Name(), args, keywords) if all(each.arg for each in keywords):
                     named = {str(each.arg): ast.literal_eval(each.value) for each in keywords}
-                    return cls(found[1], found[2], ([ast.literal_eval(each) for each in args], named))
+                    return cls(parsed[1], parsed[2], ([ast.literal_eval(each) for each in args], named))
                 case _:
                     return None
         except (SyntaxError, ValueError, TypeError):
@@ -39,12 +39,12 @@ class AppReference(NamedTuple):
 
     def resolve(self, module: ModuleType) -> object:
         """Look up the attribute in `module`, and call it if needed. For a Flask app, return Rowlock's extension."""
-        found = attrgetter(self.attribute)(module)
+        target = attrgetter(self.attribute)(module)
         if self.arguments is not None:
-            found = found(*self.arguments[0], **self.arguments[1])
-        match getattr(found, "extensions", None):
+            target = target(*self.arguments[0], **self.arguments[1])
+        match getattr(target, "extensions", None):
             case {"rowlock": extension}:
-                extension.init_app(found)  # workers then use this Flask app
+                extension.init_app(target)  # workers then use this Flask app
                 return extension
             case _:
-                return found
+                return target

@@ -28,9 +28,9 @@ class Finding(NamedTuple):
 
 def not_configured(where: str, database: str, databases: Mapping[str, Database]) -> str:
     """Return the message for a handler whose database isn't configured."""
-    there = f"the configured databases are {', '.join(map(repr, databases))}" if databases else "none is configured"
+    known = f"the configured databases are {', '.join(map(repr, databases))}" if databases else "none is configured"
     return (
-        f"{where} is declared on the database {database!r}, but {there}. Set its URL in the settings, or pass "
+        f"{where} is declared on the database {database!r}, but {known}. Set its URL in the settings, or pass "
         f"App(databases={{{database!r}: url}})."
     )
 

@@ -24,7 +24,7 @@ Families: TypeAlias = dict[str, MetricFamily]
 
 def families(metrics: Iterable[Metric]) -> Families:
     """Convert metrics to Prometheus metric families."""
-    found = Families()
+    by_name = Families()
     for metric in metrics:
         name = f"{metric.name}_total" if metric.kind == "counter" else metric.name
         lines = dict[str, float]()
@@ -32,8 +32,8 @@ def families(metrics: Iterable[Metric]) -> Families:
             lines |= (
                 _histogram(name, sample) if metric.kind == "histogram" else {_line(name, sample.labels): sample.value}
             )
-        found[name] = MetricFamily(name, metric.kind, metric.help, lines)
-    return found
+        by_name[name] = MetricFamily(name, metric.kind, metric.help, lines)
+    return by_name
 
 
 def sum_metrics(several: Iterable[Families]) -> Families:

@@ -51,13 +51,15 @@ def routes(
 
     def health(is_healthy: Callable[[Report], bool], enough: Callable[..., bool]) -> Callable[[], Answer]:
         def answer() -> Answer:
-            found, _ = read(False)
-            healthy = enough(map(is_healthy, found.values()))
-            if len(found) == 1:
-                return as_json(healthy, next(iter(found.values())).health)
-            statuses = [str(report.health["status"]) for report in found.values()]
+            reports, _ = read(False)
+            healthy = enough(map(is_healthy, reports.values()))
+            if len(reports) == 1:
+                return as_json(healthy, next(iter(reports.values())).health)
+            statuses = [str(report.health["status"]) for report in reports.values()]
             status = "ok" if "ok" in statuses else statuses[0]
-            return as_json(healthy, {"status": status, "processes": {n: report.health for n, report in found.items()}})
+            return as_json(
+                healthy, {"status": status, "processes": {n: report.health for n, report in reports.items()}}
+            )
 
         return answer
 

@@ -140,11 +140,11 @@ class Endpoint:
             return 404, "text/plain", f"Not found. Use one of {', '.join(self._answers)}.\n"
         try:
             # Metrics can wait for the database, and probes must not wait behind them.
-            found = await ThreadCall(self._metrics_thread, answer) if path == METRICS else answer()
+            response = await ThreadCall(self._metrics_thread, answer) if path == METRICS else answer()
         except Exception as error:  # noqa: BLE001 - keep serving
             log_failure(error, "the health endpoint failed")
             return 500, "text/plain", "The request failed. See the worker's log.\n"
-        return 200 if found.is_healthy else 503, found.type, found.text
+        return 200 if response.is_healthy else 503, response.type, response.text
 
 
 def _is_foreign(host: str) -> bool:
