@@ -109,7 +109,7 @@ def test_the_entry_commits_and_rolls_back_with_the_action(app: App, table: JobTa
 
 
 @pytest.mark.databases(
-    "mariadb", "mysql", reason="E2: elsewhere a session's character set has every character, or is converted"
+    "mariadb", "mysql", reason="E2: on other databases, a session's character set loses no character"
 )
 def test_strings_survive_a_legacy_character_set(app: App, table: JobTable, database: Database) -> None:
     # contract: O6, O2

@@ -43,7 +43,7 @@ def upgrade(old: OldLetter) -> Letter:
 
 
 class Post:
-    """An application, its open case, and what its handlers got."""
+    """An app with an open TestApp, and the inputs that its handlers received."""
 
     def __init__(self, engine: sa.Engine, **options: Any) -> None:
         self.engine = engine
@@ -216,7 +216,7 @@ def test_a_worker_claims_only_job_versions_that_it_knows(migrated_database: Data
         assert [record.id for record in jobs.claim(10)] == ours
         assert not jobs.peek().due
         assert {(row.state, row.attempt) for row in jobs.rows([*theirs, *crossed])} == {("pending", 0)}
-        # The new worker knows ("a", new) and ("b", FINGERPRINT), as pairs: not every name with every input.
+        # The new worker knows the pairs ("a", new) and ("b", FINGERPRINT), but no other combination of them.
         known = ClaimScope("default", VersionSet({("a", new): 60_000, ("b", FINGERPRINT): 60_000}), "new:1")
         jobs.add(5, job="c", fingerprint=new)
         taken: list[Any] = []

@@ -63,7 +63,7 @@ def test_postgresql_sees_one_transaction_and_no_setting_changed(
         for options in OPTIONS:
             ping.using(conn, **options).enqueue()
         ping.enqueue_many([None, ping.using(key="b").prepare(), ping.using(key="k").prepare()], connection=conn)
-        assert session(conn) == before  # one backend, one transaction, and nothing that a SET would have left
+        assert session(conn) == before  # same backend, same transaction, same settings
         made = set(conn.execute(sa.text("SELECT xmin::text FROM rowlock_job UNION SELECT xmin::text FROM business")))
         assert len(made) == 1
         conn.commit() if commit else conn.rollback()
@@ -118,7 +118,7 @@ def test_sqlite_traces_no_statement_but_reads_and_inserts(app: App, ping: Any, e
         raw.set_trace_callback(None)
         assert raw.in_transaction
         conn.commit() if commit else conn.rollback()
-    assert sum(statement.strip().startswith("INSERT") for statement in traced) >= 4  # they went over this connection
+    assert sum(statement.strip().startswith("INSERT") for statement in traced) >= 4  # the inserts used this connection
     assert {statement.split()[0] for statement in traced} <= {"SELECT", "INSERT", "--"}
     assert counts(engine) == ((1, 5) if commit else (0, 0))
 
@@ -155,19 +155,19 @@ def test_a_handler_sees_the_rows_committed_with_its_job(
         wait_until(polled)
         for number in range(200):
             look = number % 5 == 0
-            if look:  # on SQLite a worker with something to write would wait for this transaction
+            if look:  # on SQLite, a worker that still had to settle a job would wait for this transaction
                 wait_until(settled)
             with engine.connect() as conn:
                 conn.execute(sa.text(f"INSERT INTO orders VALUES ({number})"))
                 ship.using(conn, key=f"order {number}" if number % 2 else None).enqueue(Order(number))
-                if look:  # the worker has looked while the record was there and not committed
+                if look:  # let the worker poll while the job is uncommitted
                     before = polled()
                     wait_until(lambda before=before: polled() != before)
                 conn.commit() if number in committed else conn.rollback()
         wait_until(lambda: app.jobs.list(state="pending").items == [] and not app.jobs.list(state="running").items)
         wait_until(lambda: len(found) >= len(committed))
     readers.dispose()
-    assert found == dict.fromkeys(committed, 1)  # starts are commits, and each start found its order
+    assert found == dict.fromkeys(committed, 1)  # only committed jobs ran, and each saw its order
     assert {record.state for record in app.jobs.list(limit=500).items} == {State.SUCCEEDED}
 
 
@@ -250,7 +250,7 @@ def test_a_lost_transaction_is_reported(app: App, ping: Any, engine: sa.Engine, 
             call()
         refused(caught.value)
     given.rollback()
-    assert ping.using(given).enqueue().created  # the session is as good as new
+    assert ping.using(given).enqueue().created
     given.rollback()
     given.close()
     assert counts(engine) == (0, 0)
@@ -268,7 +268,7 @@ def test_a_closed_transaction_or_connection_is_refused(app: App, ping: Any, engi
                 ping.using(given).enqueue()
             refused(caught.value)
     again = Session(engine)
-    again.close()  # which in SQLAlchemy only resets it
+    again.close()  # in SQLAlchemy, this only resets the session
     assert ping.using(again).enqueue().created
     again.close()
     assert counts(engine) == (0, 0)

@@ -73,7 +73,7 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
             signals["told"].set((is_asked_to_stop(ctx), ctx.stop_reason))
             if way == "says nothing":
                 raise
-        await asyncio.sleep(0)  # it is cancelled once: it may clean up
+        await asyncio.sleep(0)  # the handler is cancelled only once, so its cleanup can await
         signals["cleaned"].set()
         return answer(way)
 
@@ -85,7 +85,7 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
         assert await live.app.jobs.acancel(done.id) is State.RUNNING
         assert await signals["told"].wait_async() == (True, StopReason.CANCELLED)
         await live.ended(done)
-        other = job.using(key="k").enqueue()  # the key is free, and the worker serves on
+        other = job.using(key="k").enqueue()  # the key is free, and the worker is still running
         assert other.created
         await live.app.jobs.acancel(other.id)
         await live.ended(other)
@@ -206,7 +206,7 @@ async def test_a_cancelled_record_is_not_requeued_at_a_shutdown(make: Callable[.
         await signals["runs"].wait_async()
         await live.app.jobs.acancel(done.id)
         await signals["again"].wait_async()
-    assert signals["told"].value is StopReason.CANCELLED  # the first reason stays
+    assert signals["told"].value is StopReason.CANCELLED  # the shutdown doesn't replace the first reason
     assert end(live, done) == CANCELLED
 
 
@@ -258,7 +258,7 @@ async def test_a_cancel_between_the_handlers_end_and_its_settlement(make: Callab
 
 @pytest.fixture
 def retried(make: Callable[..., Live]) -> tuple[Live, list[int]]:
-    """Two records as they are when they were settled as retries just before their cancels: one due, one not yet."""
+    """Add two jobs that were settled as retries just before their cancel requests. Only one of them is due."""
     live = make()
 
     @live.jobs.job(max_attempts=3, timeout=60, name="job")

@@ -20,7 +20,7 @@ Opened = Callable[[App], AbstractContextManager[TestApp]]
 
 @pytest.fixture(params=["file", "engine", "connection"])
 def opened(request: pytest.FixtureRequest, engine: sa.Engine, migrated_database: object) -> Opened:
-    """A case on a file of its own, with the test's engine, or in one connection of it."""
+    """Open a TestApp on its own file, on the test's engine, or in one connection of that engine."""
 
     @contextlib.contextmanager
     def in_connection(app: App) -> Iterator[TestApp]:

@@ -67,7 +67,7 @@ def test_a_pending_record_is_cancelled_at_once_and_frees_its_key(jobs: JobTable)
     assert (row.error_class, row.error_summary, row.lease_expires_at) == (None, None, None)
     assert jobs.claim() == []
     assert jobs.cancels() == {}
-    jobs.add(key="k")  # the unique index would refuse it
+    jobs.add(key="k")  # the unique index would reject this if the key were still taken
 
 
 def test_a_running_job_only_gets_a_cancel_request(jobs: JobTable) -> None:

@@ -1,4 +1,4 @@
-"""The command on every database: what it prints of records and tables, and what it does when there is no database."""
+"""The CLI on every database: its output about jobs and tables, and its errors when the database is unreachable."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def doomed(input: Publish) -> Dead:
 
 @pytest.fixture
 def folder(tmp_path: Path, database: Database, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where commands run, with the program as the module `news`; it is the application that they find."""
+    """The working directory of the commands. Its pyproject.toml names the app in the module `news`."""
     made = tmp_path / "program"
     made.mkdir()
     (made / "news.py").write_text(PROGRAM)
@@ -79,7 +79,7 @@ def cli(folder: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Cli]:
 
 @pytest.fixture
 def news(migrated_database: Database, cli: Cli, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """The program in this process, its tables made."""
+    """The module `news`, imported into this process, with a migrated database."""
     monkeypatch.syspath_prepend(folder)
     import news  # type: ignore[import-not-found]
 
@@ -88,7 +88,7 @@ def news(migrated_database: Database, cli: Cli, folder: Path, monkeypatch: pytes
 
 
 class Running:
-    """`python -m rowlock run` in a process of its own."""
+    """A subprocess that runs `python -m rowlock run`."""
 
     def __init__(self, folder: Path, url: str, *arguments: str) -> None:
         env = {**os.environ, "NEWS_URL": url}
@@ -295,7 +295,7 @@ def test_run_serves_only_the_given_queues(news: Any, run: Callable[..., Running]
 
 
 def nowhere(database: Database, folder: Path) -> str:
-    """A URL of this kind that leads to no database; it has a password where it can have one."""
+    """Return an unreachable URL of the same dialect. A server's URL includes a password."""
     if database.dialect == "sqlite":
         return f"sqlite:///{folder / 'missing' / 'test.db'}"
     url = URL.create(database.parsed.get_backend_name(), "me", "S3CR3T", "127.0.0.1", 1, "nothing")

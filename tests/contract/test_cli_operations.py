@@ -1,4 +1,4 @@
-"""The commands that change something: replay, purge, queues, and the audit that they leave (O2, O5, O6)."""
+"""The commands that change data (replay, purge, queues), and their audit entries (O2, O5, O6)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def cli(
 
 @pytest.fixture
 def folder_without(cli: Cli) -> None:
-    """No pyproject.toml names the application."""
+    """Delete the pyproject.toml that names the app."""
     Path("pyproject.toml").unlink()
 
 
@@ -107,7 +107,7 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
     )
     assert result.json == {"count": 2, "conflicts": 0, "dry_run": False}
     assert gone(first)
-    assert cli(*records, str(rest[0])).out == f"1 job {done}\n"  # one that is named is not asked about
+    assert cli(*records, str(rest[0])).out == f"1 job {done}\n"  # an explicit id needs no confirmation
     assert "it is running, not dead or blocked" in cli(*records, str(running)).sentence
     assert "No job has the id 9999" in cli(*records, "9999").sentence
     for wrong in ((), ("1", "--queue", "a"), ("1", "--limit", "3"), ("--older-than", "soon", "-y")):

@@ -1,4 +1,4 @@
-"""`rowlock retention`, and what `rowlock check` says of it (N8, J6)."""
+"""`rowlock retention`, and the findings of `rowlock check` about retention (N8, J6)."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_retention_shows_policies_and_planned_deletions(
         assert conn.execute(sa.select(sa.func.count()).select_from(schema.job)).scalar_one() == 3
 
 
-@pytest.mark.databases("sqlite", reason="N5: the settings are judged without a database")
+@pytest.mark.databases("sqlite", reason="N5: the settings are validated without a database")
 def test_rejected_overrides_are_reported_by_both_commands(cli: Cli, tmp_path: Path, database_url: str) -> None:
     # contract: N5, J6
     program(tmp_path, database_url, message="23h", nobody="1d")
@@ -119,7 +119,7 @@ def test_a_window_below_a_floor_is_a_finding(cli: Cli, tmp_path: Path, database_
     assert "1 d" in checked.out
 
 
-@pytest.mark.databases("sqlite", reason="N8: the same on each")
+@pytest.mark.databases("sqlite", reason="N8: the behavior is the same on every database")
 def test_a_table_that_cannot_be_read_is_reported(cli: Cli, tmp_path: Path, database_url: str) -> None:
     # contract: N8
     program(tmp_path, database_url)

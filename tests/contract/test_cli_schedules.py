@@ -1,4 +1,4 @@
-"""`rowlock schedules` on every database: list, accept, forget, explain; and `rowlock check` of a cron text (T7, T8)."""
+"""`rowlock schedules` (list, accept, forget, explain), and how `rowlock check` treats cron expressions (T7, T8)."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def cli(folder: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Cli]:
 
 @pytest.fixture
 def seen(app_factory: Callable[..., App], engine: sa.Engine) -> datetime:
-    """Cursors of `hourly`, two hours behind, and of a schedule that is gone."""
+    """Store the cursors of `hourly` and of a schedule that is no longer declared, both two hours behind."""
     app = app_factory()
 
     @app.job(name="hourly", max_attempts=3, timeout=5, schedule="0 * * * *")
@@ -81,7 +81,7 @@ def test_list_shows_cron_expression_times_and_lag(cli: Cli, seen: datetime) -> N
     assert 3_600 <= hourly["lag"] < 7_300
     assert by_name["gone"]["expression"] == "5 * * * *"
     table = cli("schedules", "news:app")
-    assert table.code != 0  # a word behind it is a command
+    assert table.code != 0  # the argument is read as a subcommand
     table = cli("schedules")
     assert table.out == cli("schedules", "list").out
     assert table.out.split()[:6] == ["name", "state", "expression", "last", "last_state", "next"]

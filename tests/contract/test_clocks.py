@@ -30,7 +30,7 @@ AppFactory = Callable[..., App]
 
 
 class Case:
-    """A case on the test's engine, its jobs, and the ids of what ran, in order."""
+    """A TestApp on the test's engine, with its jobs and the ids of the jobs that ran, in order."""
 
     def __init__(self, engine: sa.Engine, **options: Any) -> None:
         self.jobs = JobGroup()
@@ -81,7 +81,7 @@ def test_the_retry_delay_counts_from_the_end_of_the_attempt(case: Case) -> None:
     def fails(ctx: Context) -> None:
         case.ran.append(ctx.id)
         if ctx.attempt == 1:
-            case.kit.advance(seconds=3)  # longer than its delay
+            case.kit.advance(seconds=3)  # longer than the retry delay
             raise ValueError
 
     @case.jobs.job(max_attempts=1, timeout=5, name="other")
@@ -93,7 +93,8 @@ def test_the_retry_delay_counts_from_the_end_of_the_attempt(case: Case) -> None:
     later = other.using(delay=5.5).enqueue().id
     assert case.kit.drain() == 1
     found = case.kit.jobs.get(failing)
-    assert (found.state, found.run_at) == (State.PENDING, NOON + timedelta(seconds=3 + 2))  # not 0 + 2, already past
+    # The retry is due 2 s after the end of the attempt, not after its start.
+    assert (found.state, found.run_at) == (State.PENDING, NOON + timedelta(seconds=3 + 2))
     assert case.kit.drain() == 0
     case.kit.advance(seconds=10)
     assert case.kit.drain() == 102
@@ -116,8 +117,8 @@ async def test_the_retry_delay_uses_the_database_clock(app_factory: AppFactory, 
         after = await live.app.jobs.aget(made.id)
     assert before.claimed_at
     assert after.claimed_at
-    # Its settlement is after its claim, and its next claim is not before it is due.
-    assert before.run_at - before.claimed_at >= timedelta(milliseconds=360)  # less the jitter of a tenth
+    # The retry delay starts after the first claim, and the second claim waits until the job is due.
+    assert before.run_at - before.claimed_at >= timedelta(milliseconds=360)  # 400 ms minus 10% jitter
     assert after.claimed_at >= before.run_at
     assert (after.state, after.attempt) == ("dead", 2)
 
@@ -157,12 +158,12 @@ def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: 
 
 # --- a client whose clock is wrong ------------------------------------------------------------------------------------
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite uses the host's clock")
 
 
 @pytest.fixture
 def wrong(monkeypatch: pytest.MonkeyPatch) -> Callable[[timedelta], None]:
-    """Sets the clock of this process wrong, at the only place where Rowlock reads it."""
+    """Return a function that shifts this process's clock, at the only place where Rowlock reads it."""
 
     def by(shift: timedelta) -> None:
         monkeypatch.setattr(Clock, "host_now", lambda self: datetime.now(UTC) + shift)
@@ -209,7 +210,7 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
         )
         session.commit()
     after = server()
-    with app.worker_thread():  # whose clock is as wrong
+    with app.worker_thread():  # the worker's clock is wrong too
         wait_until(lambda: len(seen) == len(answers))
         wait_until(lambda: app.jobs.list(state="succeeded").items[-1:] and not app.jobs.list(state="running").items)
     waits = [0.0, 0.3, None, 0.0, 0.3, None]
@@ -220,7 +221,7 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
         assert found.claimed_at is not None
         assert found.finished_at is not None
         assert found.run_at <= found.claimed_at <= found.finished_at <= server()
-        # In time: by a clock that is minutes wrong it would have been at once, or minutes later.
+        # If the wrong clock were used, the job would start minutes early or late.
         assert found.claimed_at - found.run_at < timedelta(seconds=20)
 
 
@@ -231,11 +232,11 @@ def test_now_is_the_enqueue_time_in_a_long_transaction(
     # Jobs are ordered by enqueue time, whenever their transactions begin or commit.
     app = app_factory(jobs)
     with engine.connect() as conn:
-        conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).all()  # the transaction has begun
+        conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).all()  # begins the transaction
         begun = app.jobs.get(ping.enqueue().id).created_at
-        conn.rollback() if engine.name == "sqlite" else None  # whose snapshot would be too old to write in
+        conn.rollback() if engine.name == "sqlite" else None  # SQLite can't write from a stale snapshot
         inside = ping.using(conn).enqueue()
-        if engine.name != "sqlite":  # one writer: nobody enqueues in between there
+        if engine.name != "sqlite":  # SQLite has one writer, so nobody else can enqueue now
             between = ping.enqueue()
         conn.commit()
     found = app.jobs.get(inside.id)
@@ -317,7 +318,7 @@ def test_timestamps_with_and_without_fractions_sort_chronologically(migrated_dat
         due = [
             jobs.add(run_at=NOON - timedelta(seconds=1) + timedelta(microseconds=part))[0] for part in reversed(parts)
         ]
-        jobs.clock.time = NOON - timedelta(seconds=1)  # exactly the first of them
+        jobs.clock.time = NOON - timedelta(seconds=1)  # exactly when the first job is due
         assert [record.id for record in jobs.claim(9)] == due[-1:]
         jobs.clock.time = NOON - timedelta(microseconds=1)
         assert [record.id for record in jobs.claim(9)] == due[-2::-1]

@@ -1,4 +1,4 @@
-"""Counts and pages of a table with a long history (O1)."""
+"""Counting and paging jobs in a table with a long history (O1)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def app(app_factory: Callable[..., App], table: JobTable) -> App:
 
 
 def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]]:
-    """Rows of every state and two queues, mixed; answers what was written, by id in order."""
+    """Insert a random mix of jobs in every state and in two queues. Return the rows in id order."""
     now, chance = table.now(), random.Random(7)
     base = {
         "job": "a",

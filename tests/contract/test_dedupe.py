@@ -28,7 +28,7 @@ MICROSECOND = timedelta(microseconds=1)
 
 
 class Case:
-    """A case on the test's engine, with a job that has a window and one that has none."""
+    """A TestApp on the test's engine, with one job that has a deduplication window and one that has none."""
 
     def __init__(self, engine: sa.Engine) -> None:
         jobs = JobGroup()
@@ -49,7 +49,7 @@ class Case:
         self.kit = TestApp(app, engine=engine, now=NOON, allow_failures=True)
 
     def add(self, **columns: Any) -> int:
-        """A record as it may stand in the table."""
+        """Insert a job directly into the table."""
         row = {
             "job": "charge",
             "fingerprint": self.charge._definition.parameters.fingerprint,
@@ -142,11 +142,11 @@ def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) 
     first = case.charge.using(key="k", delay=HOUR * 24).enqueue()
     case.kit.advance(minutes=30)
     assert case.charge.using(key="k", delay=HOUR * 48).enqueue() == Enqueued(first.id, False, State.PENDING)
-    case.kit.advance(minutes=31)  # over, and still queued: E4 goes on
+    case.kit.advance(minutes=31)  # the window is over, but a pending job still holds its key (E4)
     assert case.charge.using(key="k").enqueue() == Enqueued(first.id, False, State.PENDING)
     case.kit.advance(hours=24)
     assert case.kit.drain() == 1
-    assert case.charge.using(key="k").enqueue().created  # its creation is more than a day ago
+    assert case.charge.using(key="k").enqueue().created  # the first job was enqueued more than a day ago
 
 
 @pytest.mark.core
@@ -161,7 +161,7 @@ def test_the_life_cycle_of_one_key(case: Case) -> None:
     for _ in range(3):
         assert case.charge.using(key="k", priority=0).enqueue() == Enqueued(first.id, False, State.SUCCEEDED)
     assert case.rows() == before
-    assert case.plain.using(key="k").enqueue().created  # keys are a job's own
+    assert case.plain.using(key="k").enqueue().created  # each job has its own keys
     assert case.charge.using(key="K").enqueue().created
     case.kit.advance(minutes=1)
     second = case.charge.using(key="k").enqueue()
@@ -281,7 +281,7 @@ def test_enqueue_many_returns_results_in_order(case: Case, joined: bool) -> None
 # --- whose clock -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite uses the host's clock")
 def test_the_age_is_by_the_databases_clock(
     app_factory: AppFactory, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -366,7 +366,7 @@ def test_retention_keeps_jobs_within_their_window(engine: sa.Engine) -> None:
         assert second.created
         kit.drain()
         kit.advance(days=7, hours=1)
-        kit.sweep()  # and nothing of a key outlasts its records
+        kit.sweep()  # deleting the jobs leaves nothing of their key behind
         assert kit.jobs.list().items == []
 
 

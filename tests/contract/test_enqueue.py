@@ -328,7 +328,7 @@ def test_payload_and_name_cannot_inject_sql(app: App, send: Any, engine: sa.Engi
     with app.worker_thread():
         wait_until(lambda: app.jobs.get(ids[0]).state == "blocked")
     assert app.jobs.get(ids[0]).category == "corrupt_payload"
-    assert app.jobs.get(ids[1]).state == "pending"  # nobody knows such a job, and nobody looks for a module
+    assert app.jobs.get(ids[1]).state == "pending"  # the job is unknown, and its name is never imported
     assert target not in sys.modules
 
 

@@ -17,7 +17,7 @@ from rowlock.store.connections.database import Database as Store
 from support.databases import Database
 
 AppFactory = Callable[..., App]
-SQLITE = pytest.mark.databases("sqlite", reason="E8: WAL and synchronous=FULL are SQLite's")
+SQLITE = pytest.mark.databases("sqlite", reason="E8: only SQLite has WAL mode and synchronous=FULL")
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_commits_are_durable_even_if_the_given_engines_are_not(database: Databas
     assert own.run(pragmas) == ("wal", 2, 2_000)
     own.close()
     with given.connect() as conn:
-        assert pragmas(conn, own) == ("wal", 0, 1)  # the application's are as they were
+        assert pragmas(conn, own) == ("wal", 0, 1)  # the application's connections keep their settings
     given.dispose()
 
 
@@ -82,7 +82,7 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
         db.dialect.connector.on_connect(Connection(), db)
 
 
-# From Python 3.12 on each fork beside a thread is warned of.
+# Since Python 3.12, forking a process that has threads emits a warning.
 _FORK = ("-W", "ignore:This process:DeprecationWarning")
 PROGRAM = """
 import asyncio, json, os, sys
@@ -155,8 +155,8 @@ def test_jobs_enqueued_after_a_fork_survive_kills(
     ids = [id_ for one in told for id_ in one["ids"]]
     assert len(ids) == len(set(ids)) == 6 * 27 + 4 + (database.dialect == "sqlite")
     sessions = [one["session"] for one in told]
-    assert len(set(sessions[:-1])) == 5  # no child works on the parent's connection
-    assert sessions[0] in told[-1]["sessions"]  # and none of them has ended it
+    assert len(set(sessions[:-1])) == 5  # no child uses the parent's connection
+    assert sessions[0] in told[-1]["sessions"]  # no child has closed it either
     with engine.connect() as conn:
         stored = set(conn.execute(sa.text("SELECT id FROM rowlock_job")).scalars())
     assert stored == set(ids)

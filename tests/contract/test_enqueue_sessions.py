@@ -25,10 +25,10 @@ pytestmark = pytest.mark.sql
 
 AppFactory = Callable[..., App]
 MARIADB = pytest.mark.databases(
-    "mariadb", "mysql", reason="S5: the others have neither modes nor packets, and one character set"
+    "mariadb", "mysql", reason="S5: other databases have no SQL modes or packet limit, and only one character set"
 )
 SERVERS = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's, and it has no zone"
+    "postgresql", "mariadb", "mysql", reason="L2: SQLite uses the host's clock, and has no session time zone"
 )
 EMOJI = "a\U0001f600b"
 
@@ -128,7 +128,7 @@ def test_an_enqueue_never_uses_the_client_clock(
             assert found.run_at - found.created_at == timedelta(seconds=options.get("delay", 0))
 
 
-@pytest.mark.databases("postgresql", reason="E6: only PostgreSQL's now() is that of the transaction's begin")
+@pytest.mark.databases("postgresql", reason="E6: only PostgreSQL's now() returns the start of the transaction")
 def test_now_is_the_enqueue_time_not_the_transaction_start(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E6
     with engine.begin() as conn:
@@ -153,7 +153,7 @@ async def test_no_character_is_lost_in_a_session_of_a_legacy_character_set(
     texts = [EMOJI, "é", "plain", "ключ\U0001f601"]
     sync = sa.create_engine(database.sync_url.update_query_dict({"charset": charset}))
     with sync.begin() as conn:
-        conn.exec_driver_sql("SET sql_mode = ''")  # or the server would refuse what it can not keep
+        conn.exec_driver_sql("SET sql_mode = ''")  # a strict mode would reject characters instead of losing them
         ids = [send.using(conn, key=text, headers={"a": text}).enqueue(Text(text)).id for text in texts]
         assert [send.using(conn, key=text).enqueue(Text()).id for text in texts] == ids
         many = send.enqueue_many([send.using(key=f"m{text}").prepare(Text(text)) for text in texts], connection=conn)
@@ -192,7 +192,7 @@ def test_an_engine_of_a_legacy_character_set_is_refused_for_rowlocks_own_work(
 @pytest.mark.parametrize("joined", [False, True], ids=["own", "joined"])
 def test_a_batch_may_be_larger_than_a_statement(app: App, send: Any, engine: sa.Engine, joined: bool) -> None:
     # contract: E1, W3
-    texts = [f"{n}" + "\"'" * 250_000 for n in range(20)]  # MariaDB takes 16 MiB, and each quote is two bytes there
+    texts = [f"{n}" + "\"'" * 250_000 for n in range(20)]  # MariaDB's limit is 16 MiB; escaping doubles each quote
     items = [send.using(key=text[:2] if n % 2 else None).prepare(Text(text)) for n, text in enumerate(texts)]
     if joined:
         with engine.begin() as conn:
@@ -230,7 +230,7 @@ def test_an_oversized_statement_is_refused_and_the_session_survives(
 # --- sessions that are not in order -----------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", reason="E4: only PostgreSQL's transactions fail as a whole")
+@pytest.mark.databases("postgresql", reason="E4: only PostgreSQL aborts the whole transaction after an error")
 async def test_an_aborted_transaction_is_reported(app: App, send: Any, engine: sa.Engine, async_engine: Any) -> None:
     # contract: E4, E2
     for number in range(2):
@@ -354,15 +354,17 @@ def test_the_applications_engine_is_not_modified(app_factory: AppFactory, databa
         own.enqueue()
         own.enqueue_many([own.using(key="k").prepare(), None])
     assert sent == []
-    assert given.pool.checkedin() == 0  # nothing of Rowlock's ran on it
+    assert given.pool.checkedin() == 0  # Rowlock took no connection from this pool
     with given.connect() as conn:
         own.using(conn).enqueue()
-        conn.rollback()  # it is no connection in autocommit mode
+        conn.rollback()  # undoes the enqueue, since the connection isn't in autocommit mode
     assert app.jobs.counts()[0].count == 3
     given.dispose()
 
 
-@pytest.mark.databases("sqlite", reason="E4: elsewhere the INSERT itself answers, or a range and a nonce tell")
+@pytest.mark.databases(
+    "sqlite", reason="E4: other databases get the ids from the INSERT, or by an id range and a nonce"
+)
 def test_ids_are_correct_despite_concurrent_inserts(app_factory: Any, engine: sa.Engine) -> None:
     # contract: E4
     app = app_factory()

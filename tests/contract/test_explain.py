@@ -109,7 +109,7 @@ def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H
     found = why(table, id_)
     assert (found.reason, found.facts["known_here"], found.facts["announced_at"]) == (Reason.NO_PROGRAM, False, None)
     table.db.run(announce, {JobVersion("old.name", FINGERPRINT)})
-    assert why(table, id_).reason is Reason.DUE  # of another program's worker
+    assert why(table, id_).reason is Reason.DUE  # another program's worker knows the job
     table.clock.move(minutes=30)
     found = why(table, id_)
     assert found.reason is Reason.NO_PROGRAM

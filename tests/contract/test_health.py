@@ -41,7 +41,7 @@ def make(app_factory: Callable[..., App], database: Database) -> Callable[..., L
 
 @pytest.fixture
 def quick_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Loops try again at once: how pauses grow is another test's affair."""
+    """Make loops retry at once. Another test covers their backoff."""
     monkeypatch.setattr(outage.Pauses, "next", lambda _self: 0.005)
 
 
@@ -69,7 +69,7 @@ async def test_health_lists_each_loop_with_heartbeat_and_error(make: Callable[..
             assert set(loop) == {"beat", "error", "error_at", "failures", "working", "stuck"}
             assert (loop["error"], loop["error_at"], loop["failures"], loop["working"]) == (None, None, 0, True)
             assert datetime.fromisoformat(loop["beat"] or "").utcoffset() == timedelta(0)
-    # What was counted stays, for whoever reads it later.
+    # The counters are still readable after the worker stops.
     assert live.app.health() == {
         "status": "stopped",
         "loops": {},
@@ -83,7 +83,7 @@ async def test_no_database_failure_ends_a_loop(
     make: Callable[..., Live], error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H1, K2
-    """Every background action fails five times, while fifty records are worked on."""
+    """Every background action fails five times while the worker runs fifty jobs."""
     live = make(unknown_ms=300, workers=5).check_leases_often()
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
@@ -106,7 +106,7 @@ async def test_no_database_failure_ends_a_loop(
             loops = live.app.health()["loops"]
             await wait_until_async(lambda: live.app.health()["status"] == "ok")
     assert {event.outcome for event in live.told("settled")} == {"succeeded"}
-    for name in POINTS.values():  # the last error is still there, with its time
+    for name in POINTS.values():  # the last error and its time are still reported
         assert loops[name]["failures"] == 5
         assert ("TimeoutError" in (loops[name]["error"] or "")) is (error == "time-out")
         assert loops[name]["error_at"]
@@ -142,7 +142,7 @@ async def test_crashed_loops_restart_and_lose_nothing(
     job.enqueue_many([None] * 50)
     with ExitStack() as faults, caplog.at_level(logging.DEBUG):
         for number, point in enumerate(POINTS):
-            # What a driver makes of a cancellation of its own is a defect like any other: nobody asked the loop to end.
+            # A driver can raise CancelledError although nobody stopped the loop. That counts as a crash too.
             defect = asyncio.CancelledError() if number == 1 else RuntimeError("S3CR3T")
             faults.enter_context(fault(point, defect, times=4))
         async with live.worker():
@@ -163,7 +163,7 @@ async def test_five_loop_crashes_in_a_minute_drain_the_worker(
     make: Callable[..., Live], point: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: H1
-    monkeypatch.setattr("rowlock.worker.worker.FLUSH_S", 0.2)  # nobody is left who could write the last settlement
+    monkeypatch.setattr("rowlock.worker.worker.FLUSH_S", 0.2)  # no loop is left to write the last settlement
     live = make(unknown_ms=300).check_leases_often()
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
@@ -221,13 +221,13 @@ async def test_a_worker_whose_every_slot_is_held_by_handlers_past_their_overrun_
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loop is late after a moment, in place of ten seconds."""
+    """Report a loop as stuck after 0.3 seconds instead of ten."""
     monkeypatch.setattr(health, "GRACE_S", 0.3)
 
 
 @contextmanager
 def hanging(database: Database, what: str) -> Iterator[None]:
-    """Looks for due records do not come back within the block: on their connection, or on the file's own thread."""
+    """Within the block, make SQLite statements that contain `what` hang."""
     if database.dialect != "sqlite":
         raise AssertionError("servers have a proxy for that")
     go = threading.Event()
@@ -249,7 +249,7 @@ async def test_a_loop_stuck_in_an_await_is_unhealthy(
     make: Callable[..., Live], app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: H1
-    """Its task lives, nothing failed, and nothing comes back: a black-holed connection, or a thread that hangs."""
+    """The loop's task is alive and has no error, but it waits on a connection or a thread that hangs."""
 
     def serve(live: Live) -> Any:
         @live.jobs.job(max_attempts=1, timeout=30, name="job")
@@ -291,7 +291,7 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H1
-    """`app.health()` answers on another thread, while the worker's loop stands still; its lease is renewed."""
+    """`app.health()` works from another thread while the event loop is blocked. The lease is still renewed."""
     live, go = make(workers=2).check_leases_often(), threading.Event()
 
     @live.jobs.job(max_attempts=1, timeout=20, lease=6, name="blocks")
@@ -317,7 +317,6 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
 @pytest.mark.usefixtures("impatient")
 async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H1
-    """Neither an idle settler nor a claimer whose slots are taken for hours is late."""
     monkeypatch.setattr("rowlock.worker.claim.producer.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.settler.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.monitoring.outage.ServiceHealth.record_idle.__defaults__", (0.05,))
@@ -331,7 +330,7 @@ async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], m
     async with live.worker():
         await wait_until_async(lambda: live.told("claimed"))
         beats = {name: live.app.health()["loops"][name]["beat"] for name in ("claim:default", "settler")}
-        for name, beat in beats.items():  # a beat each, though nothing happens
+        for name, beat in beats.items():  # each loop keeps its heartbeat while it has nothing to do
             await wait_until_async(
                 lambda name=name, beat=beat: (live.app.health()["loops"][name]["beat"] or "") > (beat or "")
             )

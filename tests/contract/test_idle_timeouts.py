@@ -27,7 +27,7 @@ LONG = {"postgresql": "3dUTC10", "mariadb": "259200 259200 259200", "mysql": "25
 LIMIT = {"postgresql": "{0}sUTC10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: SQLite has no sessions")
 @pytest.mark.core
 async def test_idle_session_timeouts_release_no_lock(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8

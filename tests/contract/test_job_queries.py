@@ -220,7 +220,7 @@ async def test_counts_are_by_queue_and_state_due_and_future_apart(app: App, tabl
     await app.aclose()
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite uses the host's clock")
 def test_ages_and_due_times_are_by_the_databases_clock(
     app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:

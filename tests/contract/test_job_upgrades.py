@@ -1,4 +1,4 @@
-"""Programs that change while records wait: enqueue-only programs, earlier inputs, renames (J4, J8, J10, S4, S7)."""
+"""Programs that change while jobs wait: enqueue-only programs, older inputs and renames (J4, J8, J10, S4, S7)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def from_1(old: V1) -> V3:
 
 
 class Version:
-    """One version of a program on the test's database; `got` is what its handler ran, in order."""
+    """One version of a program on the test's database. `got` lists the jobs that its handler ran, in order."""
 
     def __init__(
         self,
@@ -132,7 +132,7 @@ def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[...
     with third.app.worker_thread():
         third.ends(newer)
         assert third.state(old) == (State.PENDING, 0, None)
-    with second.app.worker_thread():  # the version in between takes it
+    with second.app.worker_thread():  # the middle version accepts the oldest input
         second.ends(old)
     assert second.got == [(old.id, V2("a", 2))]
 
@@ -265,7 +265,7 @@ def test_records_of_the_old_name_run_under_the_new_one(version: Callable[..., Ve
         for each in [*made, later]:
             new.ends(each)
     assert sorted(input.name for _, input in new.got) == ["0", "1", "2", "3", "4", "new"]
-    assert {new.app.jobs.get(each.id).job for each in made} == {"old.name"}  # kept as they were enqueued
+    assert {new.app.jobs.get(each.id).job for each in made} == {"old.name"}  # the stored name doesn't change
     assert new.app.jobs.get(later.id).job == "new.name"
 
 
@@ -276,7 +276,8 @@ def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
     # contract: S7, S4, J4
     old, new = version(V1, name="old.name"), version(V1, name="new.name", unknown_ms=90_000)
     left = old.job.enqueue_many([old.job.using(priority=0).prepare(V1(str(n))) for n in range(5)])
-    with new.app.databases["default"].engine().connect() as connection:  # they have waited, and not for too long
+    # The jobs have waited for 60 s, which is less than unknown_ms.
+    with new.app.databases["default"].engine().connect() as connection:
         earlier = new.app.databases["default"].dialect.plus_ms("run_at", "-60000")
         connection.exec_driver_sql(f"UPDATE rowlock_job SET run_at = {earlier}")
     with caplog.at_level(logging.WARNING, "rowlock"), new.app.worker_thread():
@@ -287,11 +288,10 @@ def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
     assert {new.state(each) for each in left} == {(State.PENDING, 0, None)}
     said = [record.getMessage() for record in caplog.records if "old.name" in record.getMessage()]
     assert len(said) == 1  # for five records
-    # In place of the scenario's line in `stats`: the counts, and the answer of `explain` (H4).
+    # An operator can list the waiting jobs, and `explain` says why they wait (H4).
     waiting = new.app.jobs.list(job="old.name", state="pending").items
     assert len(waiting) == 5
     assert str(new.app.jobs.explain(waiting[0].id).reason) == "no_program"
-    # The next deploy has the alias, and they run.
     with version(V1, name="new.name", aliases=("old.name",)).app.worker_thread():
         for each in left:
             new.ends(each)
@@ -312,9 +312,8 @@ def test_a_name_or_alias_that_is_taken_is_refused_where_it_is_included(app_facto
 
 
 # --- what a change of the input does ----------------------------------------------------------------------------------
-# An added field with a default works. The scenario refuses others as "arguments do not fit", and tries them again.
-# The contract knows each input by its fingerprint (W4): another field is another schema, whose records wait for a
-# program that knows them (S7), or are blocked, whole, when none does (S4); `accepts` says how they run.
+# Each input schema is identified by its fingerprint (W4). A job with an incompatible schema waits for a program that
+# knows it (S7). If no program does, the job is blocked with its payload intact (S4). `accepts` converts the old input.
 
 
 def input_type(name: str = "Input", **fields: Any) -> type:
@@ -349,7 +348,7 @@ def test_changes_that_keep_the_schema_need_no_upgrade(version: Callable[..., Ver
         new.ends(back)
     assert dict(new.got) == {made.id: after(a=1, b=7), back.id: after(a=1, b=8)}
     again = new.job.enqueue(after(a=2, b=9))
-    with old.app.worker_thread():  # and the reverse, after a rollback
+    with old.app.worker_thread():  # the old version runs the new version's jobs, as after a rollback
         old.ends(again)
     assert old.got == [(again.id, before(a=2, b=9))]
 
@@ -365,24 +364,24 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
     before, after = OTHER[change]
     old, new, impatient = version(before), version(after), version(after, unknown_ms=0)
     made, theirs = old.job.enqueue(example(before)), new.job.enqueue(example(after))
-    with new.app.worker_thread():  # new workers leave the old producers' records alone
+    with new.app.worker_thread():  # new workers skip jobs with the old schema
         new.ends(theirs)
         assert new.state(made) == (State.PENDING, 0, None)
     theirs = new.job.enqueue(example(after))
-    with old.app.worker_thread():  # and old workers those of the new producers
+    with old.app.worker_thread():  # old workers skip jobs with the new schema
         old.ends(made)
         if change == "no longer optional":  # an `int` fits the old `int | None`
             old.ends(theirs)
         else:
             assert old.state(theirs) == (State.PENDING, 0, None)
     stray = old.job.enqueue(example(before))
-    with impatient.app.worker_thread():  # nobody has announced it: set aside whole, no attempt spent
+    with impatient.app.worker_thread():  # no worker announces this schema, so the job is blocked without an attempt
         wait_until(lambda: impatient.state(stray)[0] is not State.PENDING)
     assert impatient.state(stray) == (State.BLOCKED, 0, "schema_mismatch")
     with old.app.databases["default"].engine().connect() as connection:
         row = connection.execute(sa.select(schema.job).where(schema.job.c.id == stray.id)).one()
     assert (row.payload, row.error_summary) == (old.job.prepare(example(before))._request.payload, None)
-    # The version hook: a program that accepts the earlier input gives it back and runs it.
+    # A program that accepts the old input can replay the job and run it.
     knowing = version(after, accepts=[taking(before, lambda _: example(after))])
     assert knowing.app.jobs.replay(stray.id, runnable=True).count == 1
     with knowing.app.worker_thread():
@@ -474,7 +473,7 @@ print(json.dumps({{"ids": ids, "refused": refused, "modules": sorted(sys.modules
 
 @pytest.fixture
 def modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
-    """Writes a module into a folder that is on the path, under a name of this test's."""
+    """Return a function that writes an importable module, with a name that is unique to this test."""
     monkeypatch.syspath_prepend(tmp_path)
 
     def write(kind: str, text: str) -> str:
@@ -486,7 +485,7 @@ def modules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
 
 
 def client(folder: Path, url: str, declared: str) -> dict[str, Any]:
-    """A program of its own that only enqueues; what it tells."""
+    """Run an enqueue-only program in a subprocess, and return its JSON output."""
     path = folder / "client.py"
     path.write_text(CLIENT.format(declared=declared))
     ran = subprocess.run(
@@ -504,11 +503,11 @@ def test_a_program_that_only_enqueues_imports_no_handler(
     heavy = modules("heavy", "import decimal\n")
     handlers = modules("handlers", HANDLERS.format(heavy=heavy))
     declared = modules("declared", DECLARED)
-    app = app_factory()  # the tables are there: the client neither makes them nor has settings of a worker
+    app = app_factory()  # creates the tables, which the client doesn't do
     told = client(tmp_path, database_url, declared)
     assert declared in told["modules"]
     assert {heavy, handlers} & set(told["modules"]) == set()
-    assert told["refused"] == "EncodeError"  # typed, also where no type checker looked
+    assert told["refused"] == "EncodeError"  # the input's type is also checked at runtime
     found = app.jobs.get(told["ids"][0])
     assert (found.max_attempts, found.timeout.seconds, found.queue, found.priority, found.key) == (
         4,
@@ -537,7 +536,8 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
         own.ends(own.job.enqueue(V1("behind")))
         wait_until(lambda: ("media.render", declared._definition.parameters.fingerprint) in announced(own.app))
         own.ends(own.job.enqueue(V1("behind again")))
-        assert own.state(theirs) == (State.PENDING, 0, None)  # neither taken nor blocked: it is known
+        # The job is declared, so it is neither claimed nor blocked.
+        assert own.state(theirs) == (State.PENDING, 0, None)
     with remote.app.worker_thread():
         remote.ends(theirs)
     assert remote.got == [(theirs.id, V2("a"))]

@@ -41,7 +41,7 @@ class Note:
 
 @dataclass
 class News:
-    """An application whose own database can not be reached: whoever asks it, and not the case, fails."""
+    """An app with an unreachable database, so any access that bypasses the TestApp fails."""
 
     app: App
     jobs: JobGroup
@@ -62,7 +62,7 @@ Opened = Callable[..., AbstractContextManager[TestApp]]
 
 @pytest.fixture(params=["engine", "connection"])
 def opened(request: pytest.FixtureRequest, news: News, engine: sa.Engine, migrated_database: object) -> Opened:
-    """`with opened() as t:`, a case on the test's database: with its engine, or in one connection of it."""
+    """`with opened() as t:` opens a TestApp on the test's engine, or in one connection of it."""
 
     @contextlib.contextmanager
     def on_engine(**options: Any) -> Iterator[TestApp]:
@@ -78,7 +78,7 @@ def opened(request: pytest.FixtureRequest, news: News, engine: sa.Engine, migrat
 
 
 def declared(news: News, **options: Any) -> Any:
-    """A job that notes what it was given."""
+    """Declare a job that records its input and its attempt number."""
 
     @news.jobs.job(**{"max_attempts": 3, "timeout": 30, "name": "publish", **options})
     async def publish(input: Article, ctx: Context) -> None:
@@ -125,7 +125,8 @@ def test_a_lease_expires_by_the_test_clock(news: News, opened: Opened) -> None:
     with opened(leases="declared") as t:
         publish.enqueue(Article(1))
         db = t._test_databases["default"]
-        assert len(db.run(claim, JobRegistry(news.app, db).scope("default"), 1)) == 1  # by a worker that dies now
+        # Simulates a worker that claims the job and dies.
+        assert len(db.run(claim, JobRegistry(news.app, db).scope("default"), 1)) == 1
         assert t.drain() == 0
         t.advance(seconds=59)
         assert t.drain() == 0
@@ -402,7 +403,7 @@ def test_time_that_passes_in_a_handler_renews_its_lease(
         long.enqueue()
         assert t.drain() == 1
         [found] = t.enqueued(long)
-        # It was late, and it is settled by its own attempt: nobody else took it meanwhile.
+        # The attempt timed out, but it kept its lease and settled the job itself.
         assert (found.record.attempt, found.record.category) == (1, "timed_out")
 
 
@@ -534,18 +535,18 @@ def test_the_kit_leaves_nothing_on_a_given_connection(news: News, engine: sa.Eng
         assert connection.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one() == 0
 
 
-@pytest.mark.databases("sqlite", "postgresql", reason="S1: on MariaDB making the tables would commit the transaction")
+@pytest.mark.databases("sqlite", "postgresql", reason="S1: on MySQL and MariaDB, DDL commits the transaction")
 def test_a_connection_can_hold_the_tables_too(news: News, engine: sa.Engine) -> None:
     # contract: X1
     publish = declared(news)
-    for _ in range(2):  # on one pooled connection: what it remembered of the first case's tables is gone with them
+    for _ in range(2):  # the second round reuses the pooled connection, which must not remember the old tables
         with engine.connect() as connection, news.case(connection=connection) as t:
             publish.using(connection).enqueue(Article(1))
             assert t.drain() == 1
     assert sa.inspect(engine).get_table_names() == []
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="S1: elsewhere DDL is part of the transaction")
+@pytest.mark.databases("mariadb", "mysql", reason="S1: on other databases, DDL is transactional")
 def test_a_connection_without_tables_is_refused_if_ddl_would_commit(news: News, engine: sa.Engine) -> None:
     # contract: X1, S1
     declared(news)
@@ -699,7 +700,7 @@ def test_nothing_of_a_test_app_is_left_in_the_application(news: News, opened: Op
 
 
 def execute(t: TestApp, statement: sa.Executable) -> list[Any]:
-    """A statement beside Rowlock, in the case's database."""
+    """Execute a statement directly in the TestApp's database, and return its rows."""
 
     def run(connection: sa.Connection, _: Database) -> list[Any]:
         result = connection.execute(statement)

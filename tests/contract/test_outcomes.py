@@ -26,7 +26,7 @@ class Said:
 
 
 class LaterOn(Retry):
-    """A program's own word for it."""
+    """A user's subclass of `Retry`."""
 
     def __init__(self) -> None:
         super().__init__(delay=30)
@@ -70,7 +70,7 @@ class Expected:
     state: str
     attempt: int
     wait: float | None = None
-    """Seconds from now; None for a record that has ended."""
+    """The seconds until the job is due, or None if it has ended."""
     category: str | None = None
     error_class: str | None = None
     summary: str | None = None
@@ -122,7 +122,7 @@ LAST: dict[str, Expected] = {
 
 
 class Program:
-    """An application with one job for each way in which a handler can answer."""
+    """An app with one job for each outcome that a handler can have."""
 
     def __init__(self, max_attempts: int) -> None:
         self.jobs = JobGroup()
@@ -232,7 +232,7 @@ def test_an_incomplete_outcome_subclass_is_handled(engine: sa.Engine) -> None:
 
     class Silent(Snooze):
         def __init__(self) -> None:
-            """Forgets its base, and so its delay."""
+            """Skip `super().__init__()`, so that the delay is never set."""
 
     @jobs.job(max_attempts=1, timeout=30, name="half")
     def half() -> Retry:
@@ -254,7 +254,7 @@ def test_an_incomplete_outcome_subclass_is_handled(engine: sa.Engine) -> None:
 
 @pytest.fixture
 def failing(engine: sa.Engine) -> Iterator[Any]:
-    """`failing(**options)`: an open case with one record of a job that always fails, and its id."""
+    """`failing(**options)` enqueues a job that always fails. It returns the TestApp, the id and the run times."""
     cases: list[TestApp] = []
 
     def make(**options: Any) -> tuple[TestApp, int, list[datetime]]:

@@ -39,7 +39,7 @@ def set_pause(table: JobTable, queue: str = "default", *, on: bool = True) -> bo
 
 
 def polls(app: App, queue: str, number: int) -> None:
-    """Waits until the queue has been looked at so many times more."""
+    """Wait until the worker has polled the queue `number` more times."""
 
     def beat() -> Any:
         return app.health()["loops"].get(f"claim:{queue}", {}).get("beat")
@@ -110,7 +110,7 @@ def test_workers_stop_claiming_and_finish_what_is_running(app: App) -> None:  # 
         wait_until(lambda: app.jobs.get(first.id).state is State.SUCCEEDED)
         polls(app, "billing", 3)
         assert app.jobs.get(second.id).state is State.PENDING
-    with app.worker_thread():  # it outlives a restart
+    with app.worker_thread():  # the pause survives a restart
         polls(app, "billing", 3)
         assert app.jobs.get(second.id).state is State.PENDING
         assert app.queues.resume("billing") is True
@@ -151,7 +151,7 @@ def test_pause_works_in_the_callers_transaction(app: App, engine: sa.Engine) -> 
     assert app.queues.list() == ()
     with Session(engine) as session, session.begin():
         assert app.queues.pause("a", connection=session, by="me") is True
-        assert app.queues.pause("a", connection=session) is False  # and the transaction goes on
+        assert app.queues.pause("a", connection=session) is False  # the transaction stays usable
         assert app.queues.pause("b", connection=session) is True
     assert [info.name for info in app.queues.list() if info.paused_at] == ["a", "b"]
     with Session(engine) as session:
@@ -166,9 +166,7 @@ def test_pause_works_in_the_callers_transaction(app: App, engine: sa.Engine) -> 
     ]
 
 
-@pytest.mark.databases(
-    "mariadb", "mysql", reason="E2: elsewhere a statement sees what is committed, in every character set"
-)
+@pytest.mark.databases("mariadb", "mysql", reason="E2: other databases have no stale snapshots or lossy character sets")
 def test_pause_works_with_a_stale_snapshot_and_a_legacy_character_set(
     app: App, database: Database
 ) -> None:  # contract: O5, E4

@@ -115,7 +115,7 @@ EVERYTHING = Everything(
 
 
 class Bench:
-    """A job that takes one kind of input, a case on the test's engine, and what the handler got."""
+    """A job with one input type, a TestApp on the test's engine, and the inputs that the handler received."""
 
     def __init__(self, engine: sa.Engine, kind: Any) -> None:
         self.engine = engine
@@ -131,7 +131,7 @@ class Bench:
         self.case = TestApp(app, engine=engine, allow_failures=True)
 
     async def by_every_path(self, input: Any, **options: Any) -> list[int]:
-        """Enqueues it by each door and in each mode; answers the ids."""
+        """Enqueue the input with every method and in every mode. Return the ids."""
         job, many = self.job, [self.job.using(**options).prepare(input)] * 2
         made = [
             job.using(**options).enqueue(input),
@@ -144,7 +144,7 @@ class Bench:
         return [each.id for each in made]
 
     async def refused_by_every_path(self, input: Any, error: type[Exception], words: str, **options: Any) -> None:
-        """Refuses it by each door, writes nothing, and leaves a caller's transaction as good as it was."""
+        """Assert that every method rejects the input, writes nothing, and leaves the caller's transaction usable."""
         job = self.job
         good = self.good
         for call in (
@@ -193,7 +193,7 @@ def bench(engine: sa.Engine) -> Iterator[Callable[..., Bench]]:
 
 
 def exactly(value: Any) -> Any:
-    """The value with the types of all its parts, and with what `==` does not see (-0.0, Decimal's exponent)."""
+    """Return a form of the value that also compares types, and details that `==` ignores (-0.0, Decimal's exponent)."""
     if isinstance(value, Everything | Inner):
         return type(value), [exactly(getattr(value, name)) for name in value.__dataclass_fields__]
     if isinstance(value, dict):
@@ -212,7 +212,7 @@ async def test_every_value_comes_back_equal_and_of_its_type(bench: Callable[...,
     ids = await made.by_every_path(EVERYTHING)
     assert await made.case.adrain() == len(ids) == 9
     assert [exactly(got) for got in made.got] == [exactly(EVERYTHING)] * 9
-    assert {got.instant for got in made.got} == {INSTANT}  # the instant, though it came with another offset
+    assert {got.instant for got in made.got} == {INSTANT}  # the same instant, whatever its UTC offset
 
 
 class Base(DeclarativeBase): ...
@@ -343,7 +343,7 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     ids += [each.id for each in made.job.enqueue_many([of(size) for size in sizes])]
     with engine.connect() as conn:
         stored = list(conn.execute(sa.select(schema.job.c.payload).order_by(schema.job.c.id)).scalars())
-    assert [len(text.encode()) for text in stored] == sizes * 3  # and none of what was refused
+    assert [len(text.encode()) for text in stored] == sizes * 3  # no rejected payload was stored
     assert made.case.drain() == len(ids)
     assert made.got == [of(size) for size in sizes] * 3
 
@@ -359,7 +359,7 @@ def test_a_server_that_takes_only_small_statements(
     def take(input: Texts) -> None: ...
 
     admin = sa.create_engine(own_database.sync_url)
-    with admin.connect() as conn:  # for sessions to come
+    with admin.connect() as conn:  # the setting applies only to new sessions
         conn.exec_driver_sql("SET GLOBAL max_allowed_packet = 262144")
     app = app_factory(jobs, url=own_database.url)
     engine = sa.create_engine(own_database.sync_url)
@@ -373,7 +373,7 @@ def test_a_server_that_takes_only_small_statements(
         ):
             with pytest.raises(ArgumentError, match=r"262,144.*max_allowed_packet"):
                 call()
-        # The connection is as good as before; and the same value in each row is written for each row.
+        # The connection is still usable. A value that several rows share counts once for each row.
         made += take.enqueue_many([small] * 5, connection=conn)
         made += take.enqueue_many([Texts(f"{n}" + "'" * 50_000) for n in range(5)], connection=conn)
     engine.dispose()
@@ -421,4 +421,4 @@ def test_an_error_with_an_unencodable_name_is_settled(engine: sa.Engine, ending:
             assert found.error_class == "FileNotFoundError"
         if ending != "dead":
             case.advance(seconds=1)
-            assert case.drain() == 1  # it was put off, and runs again
+            assert case.drain() == 1  # the job was delayed, and now runs again

@@ -1,4 +1,4 @@
-"""Batches of a user's table, and rows whose payload or columns can not be read, in every form of claim (Q4, Q7, W5)."""
+"""Batches from a queue table, and rows with an unreadable payload or column, in every claim form (Q4, Q7, W5)."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ async def test_a_row_that_does_not_decode_stops_no_other(live: Live, form: str) 
         assert sorted(seen) == good, name
         assert queue.bodies(letters) == bad, name
         claims = sum(event.queue == name for event in live.told("claimed"))
-        assert claims == (10 if name.startswith("dead") else 15)  # a retry has its two attempts
+        assert claims == (10 if name.startswith("dead") else 15)  # with retries, each bad row is claimed twice
 
 
 @pytest.mark.rest

@@ -1,4 +1,4 @@
-"""Tables of any shape, as users have them: keys, payloads, times and names of every kind, in every form (Q1, Q4)."""
+"""Queue tables with every kind of key, payload, timestamp and name, in every claim form (Q1, Q4)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Mail:
 
 
 class Aware(sa.TypeDecorator[datetime]):
-    """Refuses naive instants, as the usual recipe does."""
+    """A type that rejects naive datetimes, as the usual SQLAlchemy recipe does."""
 
     impl = Instant
     cache_ok = True
@@ -55,7 +55,7 @@ class Aware(sa.TypeDecorator[datetime]):
 
 
 class Backwards(sa.TypeDecorator[str]):
-    """What an encrypted text is to a database: it means something to its type alone."""
+    """A stand-in for an encrypted column. Only the type can decode the stored text."""
 
     impl = sa.Text
     cache_ok = True
@@ -99,7 +99,7 @@ STEPS = ["ack", "retry", "fail", "dead"]
 
 
 def consumed(queue: Queue, takes: Any, name_of: Callable[[Any], str], **options: Any) -> Counter[str]:
-    """Subscribes a handler that acks, retries, fails and gives up, once each; answers what it has seen."""
+    """Subscribe a handler that acks, retries, fails or gives up, depending on the row. Return its call counts."""
     seen: Counter[str] = Counter()
     letters = queue.letters(f"failed_{queue.table.name}")
 
@@ -135,7 +135,7 @@ async def test_payloads_of_every_type(live: Live, form: str) -> None:
         queues[name] = queue, consumed(queue, takes, name_of)
         queue.add(*map(written, STEPS))
     await finished(live, queues)
-    for name, (queue, _) in queues.items():  # what was moved reads as before
+    for name, (queue, _) in queues.items():  # the dead letter has the original payload
         assert queue.rows(queue.letters_there)[0].body == PAYLOADS[name][1]("dead")  # type: ignore[attr-defined]
 
 
@@ -261,7 +261,7 @@ async def test_a_table_without_payload_passes_the_row_to_the_handler(live: Live,
     assert set(others[0]) == {column.name for column in queue.table.c}
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Q1: every integer of SQLite has 64 bits")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Q1: all of SQLite's integers have 64 bits")
 async def test_an_id_column_may_be_wider_than_its_declared_type(live: Live, form: str, dialect: str) -> None:
     # contract: Q1, Q2
     mail = Queue(live, form, key="one at a time")

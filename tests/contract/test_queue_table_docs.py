@@ -116,7 +116,7 @@ def test_a_subscription_to_a_users_table_is_paused_by_its_name(
 def test_a_moved_row_keeps_its_undeclared_columns(
     form: str, dialect: str, app_factory: Callable[..., App], database: Database, engine: Engine
 ) -> None:
-    """The description may be of a part of the table, or older than a column that a migration has added."""
+    """A declaration may list only some columns, or be older than a migration that added one."""
     # contract: Q2, Q3, Q6
     mail = Queue(Live(app_factory, database), skip_missing(form, dialect), "attempt")
     mail.letters()

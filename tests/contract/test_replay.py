@@ -1,4 +1,4 @@
-"""Dead letters: replaying and purging dead and blocked records (O2)."""
+"""Replaying and purging dead and blocked jobs (O2)."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_a_replayed_job_gets_all_attempts_again(app: App) -> None:  # contract: 
         app.jobs.replay(done.id)
         found = app.jobs.explain(done.id)
         assert found.reason is not Reason.DEAD
-        assert app.jobs.get(done.id).error_class == "TimeoutError"  # in sight until it ends again
+        assert app.jobs.get(done.id).error_class == "TimeoutError"  # the last error stays visible after a replay
         assert drained() == (State.DEAD, 3)
         assert [record.id for record in app.jobs.list().items] == [done.id]
         app.jobs.replay(done.id)
@@ -291,7 +291,7 @@ def test_the_new_timestamp_has_the_canonical_format(
     assert all(time[10] == " " and time[19] == "." for time in times)
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no locked rows")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no row locks")
 @pytest.mark.parametrize("what", ["replay", "purge"])
 @pytest.mark.core
 def test_a_locked_job_is_skipped(app: App, table: JobTable, database: Database, what: str) -> None:
@@ -313,7 +313,7 @@ def test_replay_meets_a_concurrent_enqueue_of_its_key(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O2, E4
     app.databases["default"].wait_ms = 300
-    app.close()  # connections with the shorter bound
+    app.close()  # reconnect with the shorter timeout
     old, free = dead(table, key="k")[0], dead(table)[0]
     with Session(engine) as session, session.begin():
         post.using(session, key="k").enqueue(Letter("b"))
@@ -346,7 +346,7 @@ def test_a_refusal_leaves_the_callers_transaction_usable(app: App, table: JobTab
     # contract: O2, E4
     [old] = dead(table, key="k")
     with Session(engine) as session, session.begin():
-        holder = post.using(session, key="k").enqueue(Letter("b"))  # its own, not committed
+        holder = post.using(session, key="k").enqueue(Letter("b"))  # uncommitted, in the same transaction
         with pytest.raises(KeyTaken) as refused:
             app.jobs.replay(old, connection=session)
         assert refused.value.holder == holder.id

@@ -1,4 +1,4 @@
-"""Blocked records that a program can run again go back to pending (O3)."""
+"""Replaying only the blocked jobs that the program can now run (O3)."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_dry_run_counts_a_key_once_over_batches(app: App, table: JobTable) -> No
     assert app.jobs.replay(runnable=True) == BulkResult(201, 1)
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O3: SQLite has no locked rows")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O3: SQLite has no row locks")
 def test_a_locked_job_is_skipped(app: App, table: JobTable, database: Database) -> None:
     # contract: O3
     first, second = blocked(table, 2)
@@ -153,7 +153,7 @@ def test_it_meets_a_concurrent_enqueue_of_its_key(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O3, E4
     app.databases["default"].wait_ms = 300
-    app.close()  # connections with the shorter bound
+    app.close()  # reconnect with the shorter timeout
     old, free = blocked(table, key="k")[0], blocked(table)[0]
     with Session(engine) as session, session.begin():
         post.using(session, key="k").enqueue(Letter("b"))
@@ -182,7 +182,7 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
     [old] = blocked(table, key="k")
     [free] = blocked(table, key="f")
     with Session(engine) as session, session.begin():
-        holder = post.using(session, key="k").enqueue(Letter("b"))  # its own, not committed
+        holder = post.using(session, key="k").enqueue(Letter("b"))  # uncommitted, in the same transaction
         with pytest.raises(KeyTaken) as refused:
             app.jobs.replay(old, connection=session, runnable=True)
         assert refused.value.holder == holder.id
@@ -192,7 +192,7 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
 
 
 @pytest.mark.parametrize("name", ["post", "mail"])
-@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: on other databases, each statement sees all earlier commits")
 def test_a_stale_snapshot_cannot_take_a_used_key(app: App, table: JobTable, engine: sa.Engine, name: str) -> None:
     # contract: O3, E4
     [old] = blocked(table, key="k", job=name)

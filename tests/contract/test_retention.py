@@ -33,7 +33,7 @@ def case(
 
 
 def add(case: TestApp, state: str, *, age: timedelta, ended: timedelta | None = None, **columns: Any) -> int:
-    """A record as its row would be, created `age` ago and ended `ended` ago."""
+    """Insert a job that was created `age` ago and finished `ended` ago. Return its id."""
     row: dict[str, Any] = {
         "job": "ping",
         "fingerprint": "f" * 64,
@@ -105,7 +105,7 @@ def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(ca
     assert report.swept == len(gone)
     case.advance(HOUR)
     case.sweep()
-    assert len(left(case)) == 1  # the one that says that it ends tomorrow
+    assert len(left(case)) == 1  # the job whose finish time is in the future
     case.advance(days=8)
     case.sweep()
     assert left(case) == set()

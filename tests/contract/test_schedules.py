@@ -38,7 +38,7 @@ def at(text: str) -> datetime:
 
 
 class Office:
-    """An application with scheduled jobs, its open case, and the minutes for which their handlers ran."""
+    """An app with scheduled jobs, its open TestApp, and the minutes for which the handlers ran."""
 
     def __init__(self, engine: sa.Engine, now: datetime = START) -> None:
         self.engine = engine
@@ -74,7 +74,7 @@ class Office:
         return [row.run_at for row in self.rows()]
 
     def make(self, job: Any) -> schedulers.Pass | None:
-        """One pass of one schedule."""
+        """Run one scheduler pass for the job."""
         return schedulers.dispatch(self.db, job)
 
 
@@ -92,7 +92,7 @@ def office(engine: sa.Engine) -> Iterator[Office]:
 
 
 def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Office:
-    """Another program on the same database, as it is, at the same time."""
+    """Return a second program that shares the office's database and starts at its current time."""
     made = Office(office.engine, now=office.case.now)
     made.case._open_case = OpenCase(made.app, {"default": office.db})
     for cron, name, options in jobs:
@@ -101,7 +101,7 @@ def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Of
 
 
 async def starts(office: Office) -> None:
-    """What a start looks at, on the case's database."""
+    """Run a worker's startup checks on the office's database."""
     with override_parts(office.app, {"default": office.db}, office.app.settings):
         await startup._check_database(office.app, office.db, startup.planned(office.app))
 
@@ -251,7 +251,7 @@ def test_a_run_missed_during_a_deploy_is_caught_up(office: Office) -> None:
     office.case.drain()
     office.case.advance(at("02 02:59") - office.case.now)
     assert office.case.drain() == 0
-    office.case.advance(minutes=2)  # nothing runs at 03:00
+    office.case.advance(minutes=2)  # no worker is running at 03:00
     later = another(office, ("0 3 * * *", "tick", {}))
     assert asyncio.run(later.case.adrain()) == 1
     assert later.ran == [("tick", at("02 03:00"))]
@@ -308,7 +308,7 @@ def test_years_of_downtime_take_one_pass_unless_all_runs_are_caught_up(office: O
     office.case.advance(timedelta(days=3_000, minutes=1))
     made = office.make(tick)
     assert made is not None
-    assert len(made.ids) == 1  # the current minute is not missed
+    assert len(made.ids) == 1  # the current minute doesn't count as missed
     assert office.make(tick) is None
     assert made.missed == 3_000 * 1_440
 
@@ -332,7 +332,7 @@ def test_a_clock_behind_the_cursor_does_nothing(office: Office) -> None:
     office.case.advance(timedelta(days=3_650))
     assert office.case.drain() == 7
     future = office.cursor()
-    office.case._clock._ahead -= office.case.now - there  # the server's clock is set right again
+    office.case._clock._ahead -= office.case.now - there  # the server's clock is corrected
     assert office.make(tick) is None
     assert office.case.drain() == 0
     assert office.cursor() == future
@@ -356,7 +356,7 @@ def test_a_schedule_is_removed_for_a_week_and_added_again(office: Office) -> Non
     without.case.schedules.forget("tick")
     again = another(office, ("0 */6 * * *", "tick", {}))
     again.case._began_at = again.case.now
-    assert asyncio.run(again.case.adrain()) == 0  # forgotten: a first sight again
+    assert asyncio.run(again.case.adrain()) == 0  # a forgotten schedule starts anew
     assert again.cursor().cursor_at.replace(second=0) == office.case.now.replace(second=0)
 
 
@@ -377,7 +377,7 @@ def test_skip_enqueues_nothing_while_the_previous_occurrence_is_active(office: O
     assert (len(again.ids), again.skipped) == (0, 1)
     assert office.minutes() == [at("01 12:01")]
     assert office.case.drain() == 1
-    assert office.case.drain() == 0  # what was skipped stays skipped
+    assert office.case.drain() == 0  # skipped occurrences aren't caught up
     office.case.advance(minutes=1)
     assert office.case.drain() == 1
     assert [minute for _, minute in office.ran] == [at("01 12:01"), at("01 12:05")]
@@ -390,7 +390,7 @@ def test_skip_looks_at_the_state_of_the_previous_occurrence(office: Office, stat
     # contract: T6
     tick = office.schedule("* * * * *", overlap="skip")
     office.case.drain()
-    tick.enqueue()  # not an occurrence: it is no reason to skip
+    tick.enqueue()  # a manual enqueue is no occurrence, so it causes no skip
     office.case.advance(minutes=1)
     first = office.make(tick)
     assert first is not None
@@ -500,16 +500,16 @@ def test_a_changed_schedule_fails_the_start_until_it_is_accepted(office: Office)
     assert "unchanged" not in message
     office.case.advance(hours=2)
     changed.case._clock.set(office.case.now)
-    assert asyncio.run(changed.case.adrain()) == 0  # nothing is made of a cron that nobody accepted
+    assert asyncio.run(changed.case.adrain()) == 0  # the change isn't accepted yet
     assert changed.case.schedules.accept("tick", by="ann")
     assert not changed.case.schedules.accept("tick")
     asyncio.run(starts(changed))
     assert changed.cursor().cursor_at.replace(second=0) == at("01 14:00")
-    assert asyncio.run(changed.case.adrain()) == 0  # minutes before it was accepted were never its
+    assert asyncio.run(changed.case.adrain()) == 0  # no catch-up for the time before the accept
     office.case.advance(minutes=30)
     changed.case._clock.set(office.case.now)
     assert asyncio.run(changed.case.adrain()) == 1
-    assert office.case.drain() == 0  # and the old program makes no more of the old one
+    assert office.case.drain() == 0  # the old program no longer enqueues the old schedule
     assert changed.ran == [("tick", at("01 14:30"))]
 
 
@@ -910,7 +910,10 @@ def test_many_schedules_cost_one_statement_an_idle_pass(office: Office) -> None:
 
 
 @pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer, and the other waits for its turn"
+    "postgresql",
+    "mariadb",
+    "mysql",
+    reason="T5: SQLite has one writer, so the other scheduler waits instead of skipping",
 )
 def test_a_cursor_held_by_another_scheduler_is_skipped_silently(
     office: Office, database: Any, caplog: pytest.LogCaptureFixture
@@ -935,7 +938,7 @@ def _scheduler(office: Office) -> Any:
 
 
 def _put_back(app: App, *, minutes: int) -> None:
-    """A cursor that is some minutes behind the database's clock."""
+    """Register the app's schedules with cursors that are `minutes` in the past."""
     schedulers.register(app.databases["default"], app, datetime.now(UTC) - minutes * MINUTE)
 
 

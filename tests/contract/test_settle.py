@@ -1,4 +1,4 @@
-"""Settling: what each outcome writes, set-wise, with each record checked on its own (L1, L6, R1, S6, M6)."""
+"""Settling in batches: what each outcome writes, with a separate check for each job (L1, L6, R1, S6, M6)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_success_ends_the_record_and_clears_the_error_of_an_earlier_attempt(jobs
 def test_a_failure_stores_its_error_and_backs_off_from_settlement(jobs: JobTable) -> None:
     # contract: R1
     [lease] = jobs.running()
-    now = jobs.clock.move(seconds=50)  # a long run: the wait is not counted from its start
+    now = jobs.clock.move(seconds=50)  # the backoff must not count from the start of this long attempt
     assert jobs.db.run(settle, [failed(lease, 2_500, summary="safe")]) == [SETTLED]
     row = jobs.row(lease.id)
     assert (row.state, row.run_at, row.finished_at) == ("pending", now + timedelta(seconds=2.5), None)
@@ -148,11 +148,11 @@ def test_the_tenth_requeue_spends_an_attempt(jobs: JobTable) -> None:
         back = Settlement(id_, record.token, State.PENDING, "interrupted", refund=True, handed_back=True)
         assert jobs.db.run(settle, [back]) == [SETTLED]
         seen.append((record.attempt, jobs.row(id_).attempt))
-        if len(seen) == 5:  # one that never started is not counted as handed back
+        if len(seen) == 5:  # a job that never started doesn't count as handed back
             [record] = jobs.claim()
             jobs.db.run(settle, [Settlement(id_, record.token, State.PENDING, "interrupted", refund=True)])
     assert seen == [(1, 0)] * 9 + [(1, 1), (2, 2)]
-    # Used up by hand-backs, it ends like every record without attempts left.
+    # When hand-backs have used up its attempts, the job is dead like any other exhausted job.
     [record] = jobs.claim()
     back = Settlement(id_, record.token, State.PENDING, "interrupted", refund=True, handed_back=True)
     assert jobs.db.run(settle, [back]) == [SETTLED]

@@ -1,4 +1,4 @@
-"""Slots and connections of a worker that serves queues of every form at once (C8, K5, H2, M1)."""
+"""Slots and connections of a worker that serves queues of every claim form at once (C8, K5, H2, M1)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_use(
         for name, slots in SLOTS.items():
             running = metrics["rowlock_running"].value(queue=name), metrics["rowlock_slots"].value(queue=name)
             assert running == (slots, slots)
-        assert await live.app.jobs.acancel(records[0].id) is State.RUNNING  # there are connections for that
+        assert await live.app.jobs.acancel(records[0].id) is State.RUNNING  # a connection is still free
         await live.ended(records[0])
         busy.go.set()
         for record in records[1:]:
@@ -122,7 +122,7 @@ async def test_a_given_engine_with_a_small_pool_has_room_for_every_slot(
         at_work.add(ctx.id)
         await wait_until_async(lambda: len(at_work) == 4)
 
-    with engine.connect():  # the application has its only one
+    with engine.connect():  # the application holds the pool's only connection
         records = [job.enqueue() for _ in range(4)]
         async with app.worker():
             await wait_until_async(lambda: all(app.jobs.get(each.id).state == "succeeded" for each in records))

@@ -1,4 +1,4 @@
-"""Keys on SQLite are kept by the one worker that serves their queues (C6)."""
+"""On SQLite, one worker serves the queues with advisory locks, and keeps the locks itself (C6)."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import sqlalchemy as sa
 from rowlock import AdvisoryLock, App, JobGroup, QueueTable
 from rowlock.errors import StartRefused
 
-pytestmark = pytest.mark.databases("sqlite", reason="C6: elsewhere sessions lock the keys")
+pytestmark = pytest.mark.databases("sqlite", reason="C6: other databases use real advisory locks")
 
 Make = Callable[..., App]
 
 
 def keyed(jobs: JobGroup) -> sa.Table:
-    """A subscription of `jobs` that is claimed by key."""
+    """Subscribe `jobs` to a queue table that is claimed by advisory lock, and return the table."""
     table = sa.Table(
         "videos", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("account", sa.Integer)
     )

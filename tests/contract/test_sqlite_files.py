@@ -24,7 +24,7 @@ SQLITE = pytest.mark.databases("sqlite", reason="a file and its modes are SQLite
 
 
 def doors(url: str) -> list[Callable[[], object]]:
-    """What a user does first with an application on this database."""
+    """Return the calls with which an app can first touch this database."""
     jobs = JobGroup()
     job = jobs.declare("j", max_attempts=1, timeout=1)
     app = App(url, include=[jobs])
@@ -47,7 +47,7 @@ def test_a_file_system_without_shared_memory_can_have_no_write_ahead_log(dialect
     # contract: E8, Z1
     # In DELETE mode a handler's writes would block every reader.
     file = tmp_path / "jobs.db"
-    for door in doors(f"sqlite:///{file.as_uri()}?vfs=unix-dotfile&uri=true"):  # locks by files, as network mounts do
+    for door in doors(f"sqlite:///{file.as_uri()}?vfs=unix-dotfile&uri=true"):  # uses lock files, like a network mount
         with pytest.raises(UnsupportedDatabase, match=r"jobs\.db['\"] can't use write-ahead logging .*'delete'"):
             door()
 
@@ -105,7 +105,7 @@ def test_a_missing_path_is_named_in_the_error(dialect: str, tmp_path: Path) -> N
             with pytest.raises(DatabaseUnavailable, match=re.escape(says)):
                 door()
     folder.mkdir(parents=True)
-    app = App(f"sqlite:///{folder}/jobs.db")  # it may come later, as a server may
+    app = App(f"sqlite:///{folder}/jobs.db")  # the same URL works once the folder exists
     assert app.migrate()
     app.close()
 

@@ -1,4 +1,4 @@
-"""A handler whose effects commit with its settlement, or not at all, on every database (L8, R5, C8)."""
+"""Transactional handlers, whose effects commit together with their settlement or not at all (L8, R5, C8)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Charge:
 
 @pytest.fixture
 def receipts(engine: sa.Engine) -> Callable[[], list[str]]:
-    """The user's table, and what is committed in it."""
+    """Create the user's table, and return a function that lists its committed receipts."""
     Base.metadata.create_all(engine)
 
     def committed() -> list[str]:
@@ -64,7 +64,7 @@ def live(app_factory: Callable[..., App], database: Database) -> Live:
 
 
 def transactional(live: Live, is_async: bool, act: Callable[[Context, int], Any], **options: Any) -> Any:
-    """A job that writes a receipt for each attempt, and then does `act(ctx, attempt)`."""
+    """Declare a job that writes a receipt in each attempt, and then calls `act(ctx, attempt)`."""
     options = {"max_attempts": 3, "timeout": 20, "transactional": True, "name": "charge"} | options
     if is_async:
 
@@ -255,7 +255,7 @@ async def test_a_transaction_that_the_handler_ended_by_hand_fails_the_attempt(
     assert (record.state, record.error_class) == ("dead", "rowlock.errors.TransactionMisuse")
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="L8: elsewhere DDL does not commit")
+@pytest.mark.databases("mariadb", "mysql", reason="L8: on other databases, DDL doesn't commit")
 async def test_ddl_that_commits_fails_the_attempt(live: Live, receipts: Callable[[], list[str]]) -> None:
     # contract: L8
     def act(ctx: Context, attempt: int) -> None:
@@ -268,7 +268,7 @@ async def test_ddl_that_commits_fails_the_attempt(live: Live, receipts: Callable
 
 
 @KINDS
-@pytest.mark.databases("mariadb", "mysql", reason="L8: elsewhere no statement sets a session to commit by itself")
+@pytest.mark.databases("mariadb", "mysql", reason="L8: other databases have no statement that turns on autocommit")
 async def test_an_autocommit_session_is_not_reused_by_another_handler(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
@@ -567,7 +567,7 @@ def test_an_enqueue_to_another_database_must_be_detached() -> None:
     assert "detached=True" in str(errors[0])
 
 
-@pytest.mark.databases("postgresql", reason="C7: where a planner's settings are a session's")
+@pytest.mark.databases("postgresql", reason="C7: the planner settings are specific to PostgreSQL")
 async def test_a_handler_has_a_session_like_any_other(live: Live, receipts: Callable[[], list[str]]) -> None:
     # contract: C7
     settings: dict[str, str] = {}
@@ -607,7 +607,7 @@ async def test_concurrent_effects_each_commit_once(live: Live, receipts: Callabl
     assert sorted(text.split()[0] for text in receipts()) == sorted(f"r{n}" for n in range(12))
 
 
-@pytest.mark.databases("sqlite", reason="L8: elsewhere transactions do not wait for each other")
+@pytest.mark.databases("sqlite", reason="L8: on other databases, write transactions run concurrently")
 async def test_two_workers_share_one_transaction_slot(
     live: Live,
     app_factory: Callable[..., App],
@@ -618,7 +618,7 @@ async def test_two_workers_share_one_transaction_slot(
     # contract: L8: the other worker's transactional records wait; its other work goes on when the place changes hands
     running: list[int] = []
 
-    def act(ctx: Context, attempt: int) -> None:  # the write lock alone keeps handlers apart, not claims
+    def act(ctx: Context, attempt: int) -> None:  # the write lock serializes only handlers, so count the claims
         count = sa.text("SELECT count(*) FROM rowlock_job WHERE state = 'running'")
         running.append(ctx.connection.execute(count).scalar_one())
 
@@ -634,7 +634,7 @@ async def test_two_workers_share_one_transaction_slot(
 
 
 @KINDS
-@pytest.mark.databases("sqlite", reason="L8: elsewhere a BEGIN waits for nobody")
+@pytest.mark.databases("sqlite", reason="L8: on other databases, BEGIN doesn't wait for a lock")
 @pytest.mark.rest
 async def test_the_timeout_starts_after_the_file_lock_is_acquired(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], is_async: bool
@@ -654,7 +654,7 @@ async def test_the_timeout_starts_after_the_file_lock_is_acquired(
     assert (record.state, record.attempt, receipts()) == ("succeeded", 1, ["one 1"])
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite is a file: there is no network")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite uses no network")
 @pytest.mark.parametrize(
     ("where", "is_async"),
     [("SAVEPOINT rowlock_", True), ("RELEASE SAVEPOINT rowlock_", True), ("COMMIT", True), ("COMMIT", False)],
@@ -680,7 +680,7 @@ async def test_a_lost_response_does_not_leak_the_slot(
                 armed = True
                 # Only this transaction's COMMIT: the test's own connections send one, too, and would wait forever.
                 proxy.after(b"RELEASE SAVEPOINT rowlock_", "blackhole", commit=where == "COMMIT")
-            # Another row each time: what a server was cut off from keeps its locks until it notices.
+            # Each attempt inserts a different row, because a cut-off session keeps its locks until the server notices.
             return sa.insert(Receipt).values(what=f"{input.what} {ctx.attempt}")
 
         async def asynchronous(input: Charge, ctx: Context) -> None:
@@ -809,7 +809,7 @@ def test_behind_a_pooler_a_lost_session_is_an_outage(app_factory: Callable[..., 
 # --- before it starts ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has one place")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has only one transaction slot")
 async def test_a_pool_that_is_too_small_is_refused(app_factory: Callable[..., App], database: Database) -> None:
     # contract: C8
     def app(pool: int) -> App:
@@ -900,7 +900,7 @@ def test_a_directly_called_handler_uses_the_tests_connection(engine: sa.Engine) 
 
 @KINDS
 @pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="L8: on SQLite such a handler keeps the write lock to its end"
+    "postgresql", "mariadb", "mysql", reason="L8: on SQLite, the handler holds the write lock until it ends"
 )
 @pytest.mark.parametrize("ends", ["goes on", "raises"])
 async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
@@ -929,7 +929,7 @@ async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
         await wait_until_async(lambda: runs)
         await live.app.jobs.acancel(done.id)
         record = await live.ended(done)
-    # A cancellation may have hit a statement, so that an async handler's transaction can not be trusted any more.
+    # Cancelling an async handler may interrupt a statement, so its transaction is always rolled back.
     completed = ends == "goes on" and not is_async
     assert (record.state, receipts()) == (("succeeded", ["a 1"]) if completed else ("cancelled", []))
     assert [event.outcome for event in live.told("settled")] == ["succeeded" if completed else "cancelled"]

@@ -1,4 +1,4 @@
-"""Enqueueing in the caller's transaction: what joins, what is refused, and that Rowlock ends nothing (E2, E3)."""
+"""Enqueueing in the caller's transaction, which Rowlock never commits or rolls back (E2, E3)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def app(app_factory: AppFactory, jobs: JobGroup, ping: Any, engine: sa.Engine) -
 
 
 def counts(engine: sa.Engine) -> tuple[int, int]:
-    """Business rows and records, as a new transaction sees them."""
+    """Return the numbers of committed business rows and jobs."""
     with engine.connect() as conn:
         business = conn.execute(sa.text("SELECT count(*) FROM business")).scalar_one()
         return business, conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()
@@ -170,7 +170,7 @@ async def test_an_unsupported_connection_type_lists_the_accepted_ones(
             for wrong in (conn, session):
                 with pytest.raises(ConnectionTypeError):
                     await ping.using(wrong).aenqueue()
-            write(conn, 1)  # the transaction is as good as before
+            write(conn, 1)  # the transaction is still usable
             conn.commit()
         closed = engine.connect()
         closed.close()
@@ -223,7 +223,7 @@ def test_a_connection_to_another_installation_is_refused_before_anything_is_writ
         assert ping.using(conn).enqueue().created
 
 
-@pytest.mark.databases("sqlite", reason="E3: a file is easily named in two ways")
+@pytest.mark.databases("sqlite", reason="E3: a SQLite file can have several paths")
 def test_two_ways_to_name_one_database_are_one_identity(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E3
     folder, _, name = str(engine.url.database).rpartition("/")

@@ -238,7 +238,7 @@ async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once
     assert len(begun) == len(over)
     assert [event.outcome for event in live.told("outage")] == ["begun", "over"] * len(begun)
     if what in ("deadlock", "lock wait"):
-        assert not lines  # passing: nothing to talk about
+        assert not lines  # transient errors aren't logged
     else:
         # Loops that fail together share an outage. These can come one after the other: the services at the start, the
         # first claim, the claim that settles, and the settler.
@@ -249,7 +249,7 @@ async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once
 
 @contextmanager
 def answers_lost(database: Database, times: int) -> Iterator[list[str]]:
-    """The next settlements are written, and their answers never arrive."""
+    """Let the next `times` settlements commit, but lose their responses."""
     lost: list[str] = []
     settled = threading.local()
 
@@ -281,7 +281,7 @@ async def test_a_settlement_whose_response_was_lost_recognises_its_own_effect(
     @live.jobs.job(max_attempts=3, timeout=20, name="count")
     async def count(input: Number) -> None:
         runs[input.value] += 1
-        if len(runs) == 20:  # nothing is claimed in a transaction whose answer is lost
+        if len(runs) == 20:  # claim all jobs first, so that no lost response includes a claim
             all_there.set()
         await all_there.wait()
 
@@ -331,7 +331,7 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
     assert len(sent) <= reads * polls + 10
 
 
-@pytest.mark.databases("sqlite", reason="C7: servers have no lock of the whole database")
+@pytest.mark.databases("sqlite", reason="C7: only SQLite locks the whole database")
 async def test_an_idle_worker_ignores_the_write_lock(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -396,7 +396,7 @@ async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], data
     async with app.worker():
         await wait_until_async(lambda: [row.state for row in live.rows()].count("running") == 20)
         first = {row.id: row.lease_expires_at for row in live.rows() if row.lease_expires_at}
-        if database.dialect != "sqlite":  # there a lease covers the timeout, and is renewed too seldom to be waited for
+        if database.dialect != "sqlite":  # SQLite's leases cover the timeout, and are renewed too seldom for a test
             await wait_until_async(
                 lambda: all(row.lease_expires_at > first[row.id] for row in live.rows() if row.id in first)
             )
@@ -561,7 +561,7 @@ async def test_an_operators_lock_delays_only_the_settlement_of_its_own_row(
         job.enqueue_many([None] * 8)
         await wait_until_async(lambda: [row.state for row in live.rows()] == ["running"] * 8)
         with Blocker(database) as operator:
-            # More of them than are waited for singly.
+            # Lock more rows than the settler waits for individually.
             held = [
                 (await asyncio.to_thread(operator.lock_row, "rowlock_job", id=row.id)).id for row in live.rows()[:4]
             ]
@@ -691,8 +691,8 @@ def _grouped() -> None:
 
 
 def act(how: str, input: Login) -> Any:
-    """What a handler can do with a secret in its hands."""
-    token = input.token  # a local, which no traceback may show
+    """Act as a handler whose input contains a secret. `how` selects the outcome."""
+    token = input.token  # no traceback may show this local variable
     match how:
         case "raise":
             raise ValueError(token)
@@ -739,8 +739,8 @@ async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
 ) -> None:
     # contract: S6
     live, live_errors = make(workers=4), list[BaseException]()
-    caplog.set_level(logging.DEBUG)  # the root: of every library too
-    caplog.set_level(logging.DEBUG, "sqlalchemy.engine")  # which the library keeps quiet unless it is asked
+    caplog.set_level(logging.DEBUG)  # the root logger, to include all libraries
+    caplog.set_level(logging.DEBUG, "sqlalchemy.engine")  # SQLAlchemy logs statements only on request
 
     @live.app.on_failure
     def track(exc: BaseException, ctx: Context) -> None:
@@ -772,7 +772,7 @@ async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
     corrupt = task.enqueue(Login("corrupt"))
     live.change(corrupt, payload=f'{{"how": 5, "token": "{SECRET}"}}')
     snoozed = {done[WAYS.index("snooze")].id, done[len(WAYS) + WAYS.index("snooze")].id}
-    # A settlement that the driver refuses with the statement's values in its message.
+    # Make settlements fail with a driver error, whose message includes the statement's values.
     with failing(sa.Engine, re.compile(SETTLE).search, lambda: database_error("disk full"), times=2):
         async with live.worker():
             for record in [*done, corrupt]:

@@ -62,7 +62,7 @@ async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable
         live.change(done, state="pending", token=None, lease_expires_at=None)  # what a rescue does
         await wait_until_async(lambda: live.told("lost"))
         await wait_until_async(lambda: [event.outcome for event in live.told("settled")][:1] == ["interrupted"])
-        assert starts == [1]  # taken, and given back unspent
+        assert starts == [1]  # the job was claimed again, and handed back with a refund
         assert live.row(done).attempt == 1
         go.set()
         await wait_until_async(lambda: len(starts) == 2)
@@ -76,7 +76,7 @@ async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2, C4, L1
-    """Two workers, two callers that enqueue with keys in opposite orders, and each statement fails once."""
+    """Two workers run while two callers enqueue the same keys in opposite orders. Each statement fails once."""
     first, second = make(workers=8, lease_ms=6_000), make(workers=8, lease_ms=4_500)
     runs, lock = Counter[int](), threading.Lock()
     failed: dict[str, list[str]] = {}
@@ -108,9 +108,8 @@ async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
         async with first.worker(), second.worker():
             await asyncio.gather(asyncio.to_thread(enqueue, 1), asyncio.to_thread(enqueue, -1))
             await wait_until_async(lambda: {row.state for row in first.rows()} == {"succeeded"})
-            counted = sum(
-                live.app.metrics()["rowlock_loop_failures"].value() for live in (first, second)
-            )  # retries can be counted
+            # The retries show in the metrics.
+            counted = sum(live.app.metrics()["rowlock_loop_failures"].value() for live in (first, second))
     assert counted >= 2
     assert [name for name, statements in failed.items() if not statements] == (["renew"] if dialect == "sqlite" else [])
     assert runs == dict.fromkeys(made, 1)
@@ -122,7 +121,7 @@ async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
 @pytest.mark.usefixtures("unhurried_cleanup")
 async def test_a_secret_argument_never_leaks(make: Callable[..., Live], caplog: pytest.LogCaptureFixture) -> None:
     # contract: S6
-    """What is stored, logged at any level, told in events, and answered to operators: cancelled, released, rescued."""
+    """Checks tables, logs, events and operators' queries, for cancelled, handed-back and rescued jobs."""
     live, started = make(workers=8, runtime={"shutdown_ms": 100}), Counter[str]()
     caplog.set_level(logging.DEBUG)
     caplog.set_level(logging.DEBUG, "sqlalchemy.engine")
