@@ -100,7 +100,7 @@ def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.En
     second = kit.start()
     table.wait(lambda rows: [row.state for row in rows[:2]] == ["cancelled"] * 2, story=kit.story)
     again = [one for one in kit.wait_for("start", 4) if one.pid == second.pid]
-    assert [one.job for one in again] == ["other"]  # what nobody cancelled is tried again
+    assert [one.job for one in again] == ["other"]
     assert more.using(key="k").enqueue().created
     kit.release("middle")
     table.wait(lambda rows: [row.state for row in rows[2:]] == ["succeeded"] * 2, story=kit.story)

@@ -14,7 +14,7 @@ from support.kill_tables import FAST, TABLES, Rows
 from support.story import complaints, logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds jobs")
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1, C6: SQLite has no lock sessions")
 
 
 # contract: C4, C6
@@ -65,7 +65,7 @@ for name, claim, more, handler in (
 
 
 def overlaps(kit: Any, lane: dict[int, str]) -> list[tuple[Any, Any]]:
-    """Pairs of effects: one began while another of its lane had not ended."""
+    """Return the pairs of starts that overlapped in the same lane."""
     running: dict[str, Any] = {}
     found = []
     for one in kit.effects():
@@ -81,7 +81,7 @@ def overlaps(kit: Any, lane: dict[int, str]) -> list[tuple[Any, Any]]:
 # contract: C6, K1
 @pytest.mark.foundation("Rows that share an advisory key run one at a time")
 def test_rows_that_share_a_key_never_run_at_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    """Over two processes and a crash. Keys that differ by case, length and spaces at their ends are different ones."""
+    """Uses two processes and a crash. Keys are distinct even if only case, length or trailing spaces differ."""
     kit = kill_kit(
         f"""{TABLES}
 def work(ctx: Context) -> None:
@@ -103,14 +103,14 @@ jobs.subscribe(tasks, max_attempts=9, dead_letter=metadata.tables["dead_tasks"])
     kit.start()
     kit.start()
     kit.wait_for("middle")
-    while len(kit.effects("end")) < 60:  # the held one keeps only those of its own key
+    while len(kit.effects("end")) < 60:  # the held row blocks only rows with the same key
         time.sleep(0.02)
         assert len(kit.effects("start")) < 72
     killed = kit.effects("middle")[0].pid
     next(worker for worker in kit.workers if worker.pid == killed).kill()
     wait_until(lambda: not rows.ids("tasks"), 20, kit.story)
     assert {one.record for one in kit.effects("end")} == set(lane)
-    # What the killed one had begun has no end; then the other one has it.
+    # The only overlap allowed is the other worker taking over what the killed one never finished.
     assert [pair for pair in overlaps(kit, lane) if pair[0].pid != killed or pair[1].pid == killed] == []
     assert not complaints(kit.workers)
 
@@ -145,7 +145,7 @@ jobs.subscribe(tasks, fifo=True, max_attempts=3, dead_letter=metadata.tables["de
     kit.start()
     kit.wait_for("at 3")
     rows.add("tasks", common | {"id": 9, "group": "a", "priority": 1})  # ahead of what is in flight
-    rows.add("tasks", *(common | {"id": 20 + n, "group": "c"} for n in range(3)))  # a group that nobody knew of
+    rows.add("tasks", *(common | {"id": 20 + n, "group": "c"} for n in range(3)))  # a new group
     kit.wait_for("end", 5)
     assert not [one for one in kit.effects("start") if one.record in (9, 4)]
     kit.release("at 3")
@@ -153,7 +153,7 @@ jobs.subscribe(tasks, fifo=True, max_attempts=3, dead_letter=metadata.tables["de
     ended = [one.record for one in kit.effects("end")]
     assert [id_ for id_ in ended if id_ < 10] == [1, 2, 3, 9, 4, 5, 6]
     assert [id_ for id_ in ended if id_ >= 20] == [20, 21, 22]
-    assert rows.ids("tasks") == [7, 8, 11, 12]  # the head of b is hidden, and blocks it
+    assert rows.ids("tasks") == [7, 8, 11, 12]  # the head of group b isn't due, and blocks it
     worker = next(each for each in kit.workers if each.pid == kit.effects("at 7")[0].pid)
     kit.release("at 7")
     wait_until(lambda: rows.ids("tasks") == [11, 12], 20, kit.story)
@@ -176,7 +176,7 @@ monitor.QUERY_TIMEOUT_S = 10
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["RowLock()", "Lease(30)", 'AdvisoryLock("one-{id}")'])
 def test_many_rows_under_two_workers_run_once(kill_kit, engine: sa.Engine, form: str) -> None:
-    """While users insert; the server's own level of isolation is whatever it is."""
+    """Rows are inserted while the workers run. The server keeps its default isolation level."""
     kit = kill_kit(
         f"""{TABLES}
 ran = []

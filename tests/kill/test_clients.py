@@ -79,7 +79,7 @@ def test_a_client_that_is_killed_leaves_all_or_nothing(
             return business, len(app.jobs.list().items)
 
     assert seen() == rows
-    # Its keys are free, as soon as the server has noticed; an enqueue waits for that, bounded.
+    # The server releases the client's locks when it notices the death. An enqueue waits for that, with a timeout.
     assert ping.using(key="k").enqueue().created is (rows == (0, 0))
     if database.dialect != "sqlite":
         wait_until(lambda: ping.using(key="other").enqueue() is not None)

@@ -54,7 +54,7 @@ def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine
     for worker in idle:
         worker.kill()
     table.end_leases()
-    later = kit.start()  # nobody was alive meanwhile
+    later = kit.start()  # no worker was running when the leases expired
     assert [(one.job, one.attempt) for one in kit.wait_for("start", 6) if one.pid == later.pid] == [("most 3", 3)]
     kit.release("middle")
     table.wait(lambda rows: rows[2].state == "succeeded" and rows[1].state == "dead", story=kit.story)
@@ -70,8 +70,8 @@ def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine
 # contract: C4, C5, E8, L1, L7
 @mostly_slow("postgresql")
 def test_every_job_finishes_however_a_worker_is_killed(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    """A poison pill that kills every process that takes it, kills at named points, and kills at random moments."""
-    # A timeout that a busy machine lets pass costs another attempt here, of which there are enough.
+    """Workers die from a poison job, at named points, and at random moments."""
+    # On a busy machine, a timeout can cost an extra attempt. The jobs have enough attempts for that.
     short = "timeout=1, lease=1.1" if dialect == "sqlite" else limits(dialect)
     kit = kill_kit(
         f"""
@@ -141,7 +141,7 @@ def test_every_job_finishes_however_a_worker_is_killed(kill_kit, engine: sa.Engi
     dice = random.Random(dialect)
     left, worker = 2, None
     while not all(row.state in ("succeeded", "dead") for row in table.rows()):
-        if worker is None or not worker.running:  # what a supervisor does
+        if worker is None or not worker.running:  # restart it, as a supervisor would
             worker = kit.start()
             wait_until(lambda w=worker: not w.running or "ready:" in w.stderr, 20, kit.story)
         if left and not table.states("pill")["pending"]:
@@ -155,16 +155,16 @@ def test_every_job_finishes_however_a_worker_is_killed(kill_kit, engine: sa.Engi
     pill = table.one("pill")
     assert (pill.attempt, pill.error_category) == (3, "attempts_exhausted")
     starts = {(one.job, one.attempt) for one in kit.effects("start")}
-    assert 1 <= len(kit.effects("start", pill.id)) <= 3  # one killed by a neighbour before it started has counted too
+    assert 1 <= len(kit.effects("start", pill.id)) <= 3  # a claim counts even if the worker dies before the start
     for job in ("claimed", "before", "after", "settled"):
         (death,) = kit.effects(f"dies {job}")
         started, last = (job, death.attempt) in starts, table.one(job).attempt
-        # What had not started did not start; what had ended but was not written runs again; what was written does not.
+        # A job runs again unless its settlement was written before the kill.
         assert started == (job in ("after", "settled"))
         assert last == death.attempt if job == "settled" else last > death.attempt
     assert table.states("work") == {"succeeded": 100}
     assert {one.record for one in kit.effects("end")} == {row.id for row in table.rows("work")}
-    for row in table.rows():  # whoever starts has been counted
+    for row in table.rows():  # every start has its own attempt number
         attempts = [one.attempt for one in kit.effects("start", row.id)]
         assert len(set(attempts)) == len(attempts) <= row.attempt
     assert not complaints(kit.workers, dead=pill.id)

@@ -1,4 +1,4 @@
-"""Two versions of one program side by side in real processes: a rolling deploy, its rollback, and what follows (S7)."""
+"""Two versions of one program in real processes, during a rolling deploy and its rollback (S7)."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def records(app: App, made: Iterable[Enqueued]) -> list[JobRecord]:
 
 
 def wait_for_success(kit: Any, made: list[Enqueued]) -> None:
-    """All of them, each by its first attempt, which ran once."""
+    """Wait until all jobs have succeeded, and assert that each ran exactly once."""
     app = kit.module.app
     wait_until(lambda: all(r.state is State.SUCCEEDED for r in records(app, made)), what=kit.story)
     assert {record.attempt for record in records(app, made)} == {1}
@@ -79,7 +79,7 @@ def test_a_deploy_and_rollback_cost_no_job_or_attempt(kill_kit: Any, dialect: st
     v1, v2 = kill_kit(V1, job=JOB), kill_kit(V2, job=JOB)
     old, new = v1.module, v2.module
 
-    # The deploy: new workers come while old ones run, and both versions enqueue.
+    # The deploy: new workers start while old ones run, and both versions enqueue.
     before = from_v1(old)
     w1 = v1.start().ready()
     w2 = v2.start().ready()
@@ -87,20 +87,20 @@ def test_a_deploy_and_rollback_cost_no_job_or_attempt(kill_kit: Any, dialect: st
     wait_for_success(v1, [*before, *meanwhile, *theirs])
     assert {v1.effects(record=each.id)[0].pid for each in theirs} == {w2.pid}
 
-    # A key is shared over the rename.
+    # The old and the new name share their keys.
     waiting = old.b.using(key="k", delay=3600).enqueue(old.Order(1))
     assert new.b.using(key="k").enqueue(new.OldOrder(1)) == Enqueued(waiting.id, False, State.PENDING)
 
-    # The rollback: the new version's workers go, another process of it still enqueues.
+    # The rollback: the new workers stop, but another process of the new version still enqueues.
     w2.term()
     assert w2.wait() == 0
     left = from_v2(new, 1)
-    wait_for_success(v1, from_v1(old))  # which are behind them
+    wait_for_success(v1, from_v1(old))  # these are queued behind the new version's jobs
     assert {(r.state, r.attempt, r.category) for r in records(old.app, left)} == {(State.PENDING, 0, None)}
     w1.term()
     assert w1.wait() == 0
 
-    # An impatient old worker blocks them, whole; the new version is deployed again, and gives them back.
+    # An old worker with a short `unknown_ms` blocks them. Then the new version is deployed again and replays them.
     impatient = kill_kit(V1, job={**JOB, "unknown_ms": 300}).start().ready()
     wait_until(lambda: all(r.state is State.BLOCKED for r in records(old.app, left)), what=lambda: impatient.stderr)
     assert [r.category for r in records(old.app, left)] == ["schema_mismatch", "unknown_job", "unknown_job"]

@@ -1,4 +1,4 @@
-"""A worker inside a user's program: it takes no signals, stops when asked, and leaves nothing behind (M6, H3)."""
+"""A worker embedded in a user's program handles no signals, stops when asked, and leaks nothing (M6, H3)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_an_embedded_worker_takes_no_signals_and_stops_when_asked(app_fact
 
     app = app_factory(jobs)
     before, table = fixed(), Table(engine)
-    app.stop()  # before there is anything to stop
+    app.stop()  # no worker is running yet
     waits.enqueue()
     async with app.worker():
         assert fixed() == before
@@ -54,7 +54,7 @@ async def test_an_embedded_worker_takes_no_signals_and_stops_when_asked(app_fact
     assert fixed() == before
     assert table.states() == {"succeeded": 1}
 
-    stops.enqueue()  # from inside a handler, on its thread
+    stops.enqueue()  # this handler calls stop() from its own thread
     async with app.worker():
         await _until(lambda: app.health()["status"] == "stopped")
     assert table.states() == {"succeeded": 2}
@@ -71,7 +71,7 @@ async def _until(fact) -> None:
 # contract: H3, M6, E8
 @mostly_slow("postgresql")
 def test_a_stop_releases_connections_threads_and_files(kill_kit, database: Database, tmp_path: Path) -> None:
-    """In a process of its own: this one opens and closes files for its other tests at any moment."""
+    """Runs in a subprocess, because other tests open and close files in this process at any time."""
     kit = kill_kit("""
     done = []
 
@@ -112,7 +112,7 @@ while not os.path.exists("end"):
     assert host.running, host.stderr
     wait_until(lambda: len(database.sessions()) <= before, what=lambda: str(database.sessions()))
     counts = [line.split(" ", 2)[1:] for line in host.stderr.splitlines() if line.startswith("counted")]
-    # Whatever is loaded once is loaded by the first round.
+    # The first round does all lazy loading, so the counts must not grow after it.
     assert {count for count, _ in counts[1:]} == {counts[0][0]}, host.stderr
     assert {names.split("]")[0] for _, names in counts} == {"['MainThread'"}, host.stderr
     (tmp_path / "end").touch()

@@ -81,21 +81,21 @@ def test_a_worker_that_froze_past_its_leases_changes_nothing(
     held = {row.id: (row.state, row.attempt, row.token) for row in table.rows()}
     assert {(state, attempt) for state, attempt, _ in held.values()} == {("running", 2)}
 
-    kit.release("late")  # the first thing that this handler finds when it goes on
+    kit.release("late")  # the handlers see this as soon as the worker resumes
     resumed = time.time()
     stopped.resume()
     told = kit.wait_for("told", 5)
     bound = min(2, lease_of(dialect, lease=LEASE) / 2)
-    assert all(one.at - resumed < bound + 1 for one in told)  # the second is for a machine with other things to do
+    assert all(one.at - resumed < bound + 1 for one in told)  # one extra second for a busy machine
     assert {one.job for one in told} == {"ends", "fails", "snoozes", "dies", "sync"}
-    if dialect != "sqlite":  # there the timeout ended before the lease did, and may be what is seen first
+    if dialect != "sqlite":  # on SQLite, the timeout expires before the lease and may be reported first
         kit.wait_for("told: lost", 5)
     for job in ("goes on", "asks"):
         wait_logged(stopped, "WARNING", f"job {table.one(job).id} ({job!r}): attempt 1 lost its claim")
     wait_logged(stopped, "WARNING", "its result was dropped")
     assert not kit.effects("effect")
     assert not logged([stopped], "ERROR"), "nothing failed here"
-    # It could not free what the other one holds, nor take it back, nor start it again.
+    # The resumed worker didn't release, reclaim or restart the other worker's jobs.
     assert {row.id: (row.state, row.attempt, row.token) for row in table.rows()} == held
 
     kit.release("second")

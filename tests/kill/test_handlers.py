@@ -105,7 +105,7 @@ def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str,
     assert len(ends) == 16
     assert kit.effects("cleaned up")
     assert len(kit.effects("start")) == len(table.rows())
-    # What comes in late is dropped, with one line for each.
+    # Late results are dropped, with one log line for each.
     kit.release("goes on")
     kit.release("deaf")
     for job in ("swallows", "deaf"):

@@ -1,4 +1,4 @@
-"""`rowlock run` in modes all and api: an ASGI application in the worker's own loop (M3, M4, M5, M6)."""
+"""`rowlock run` in the modes `all` and `api`, which serve an ASGI app on the worker's loop (M3, M4, M5, M6)."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def site(kill_kit: Callable[..., Any], tmp_path: Path) -> Callable[..., Any]:
 
 
 class Request(threading.Thread):
-    """One GET on its own thread."""
+    """A thread that sends one GET request."""
 
     def __init__(self, worker: Worker, path: str = "/") -> None:
         super().__init__(daemon=True)
@@ -132,7 +132,7 @@ def test_mode_all_serves_and_drains_http_and_jobs(site: Callable[..., Any], engi
     worker = kit.start().ready()
     assert "queues=default http=127.0.0.1:" in worker.stderr
     kit.wait_for("work")
-    assert kit.effects("up")[0].at < kit.effects("work")[0].at  # it listens first, then claims
+    assert kit.effects("up")[0].at < kit.effects("work")[0].at  # the app starts before the first claim
     assert Request(worker).ended() == 200
     slow, port = Request(worker, "/slow"), port_of(worker)
     kit.wait_for("slow")
@@ -174,7 +174,7 @@ def test_the_application_closes_what_it_opened_after_the_last_attempt(site: Call
 def test_a_worker_in_the_application_itself_is_a_safe_no_op(
     site: Callable[..., Any], engine: sa.Engine, mode: str, dialect: str
 ) -> None:
-    """In mode api nothing works on jobs; in mode all the command does, and not once more."""
+    """In mode `api`, no worker runs. In mode `all`, only the command's own worker does."""
     kit = site(mode, "life_with_worker")
     kit.module.work.enqueue()
     worker = kit.start().ready()

@@ -1,4 +1,4 @@
-"""Healthy work is never started twice, however long it takes and whatever it does to its process (L4, L5)."""
+"""A healthy job never starts twice, however long it runs and whatever it does to its process (L4, L5)."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine
 
 
 # contract: L5, L1
-@pytest.mark.databases("sqlite", reason="L5: only there does a handler's write transaction block renewal")
+@pytest.mark.databases("sqlite", reason="L5: only on SQLite does a handler's write transaction block renewal")
 @pytest.mark.alone
 def test_a_handler_may_hold_sqlites_write_lock_for_nine_tenths_of_its_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(

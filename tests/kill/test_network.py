@@ -1,4 +1,4 @@
-"""Connections that break, or fall silent, while a claim or a settlement is on its way (L1, K2)."""
+"""Connections that break or go silent during a claim or a settlement (L1, K2)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from support.proxy import Proxy
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite is a file: there is no network")
-LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # whose answer is waited for: 10 s
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite uses no network")
+LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # a blackhole takes 10 s to time out
 
 
 def visible_commits(database: Database) -> str:
@@ -103,7 +103,7 @@ def test_a_lost_claim_response_costs_no_attempt(kill_kit, database: Database, en
 def test_a_partitioned_worker_loses_its_lease_and_another_takes_over(
     kill_kit, database: Database, engine: sa.Engine
 ) -> None:
-    """The network swallows everything: no error, no answer. The lease ends on the worker's own clock."""
+    """The network drops all packets without an error. The worker's own clock tells it that the lease expired."""
     kit = kill_kit(
         """
     @jobs.job(name="work", max_attempts=3, timeout=60, lease=1.5)
@@ -127,7 +127,7 @@ def test_a_partitioned_worker_loses_its_lease_and_another_takes_over(
         proxy.mode("blackhole")
         dark = time.time()
         told = kit.wait_for("told lost")[0]
-        assert told.at - dark < 1.5 + 0.75 + 2  # the lease, L3's bound, and the rest for a busy machine
+        assert told.at - dark < 1.5 + 0.75 + 2  # the lease, L3's bound, and a margin for a busy machine
         table.wait(lambda rows: rows[0].state == "succeeded", story=kit.story)
         assert [one.pid for one in kit.effects("start")] == [worker.pid, other.pid]
         assert table.one("work").attempt == 2
@@ -165,7 +165,7 @@ def test_a_worker_recovers_from_silent_refused_and_slow_networks(
                 assert len(logged([worker], "WARNING", "'default' is failing")) <= number
         assert {row.attempt for row in table.rows()} == {1}
         assert len(kit.effects("start")) == 80
-        proxy.mode("blackhole")  # a drain in the dark ends too; 1 if the answer to the last settlement fell into it
+        proxy.mode("blackhole")  # the drain still ends, with exit code 1 if the last settlement's response was lost
         worker.term()
         assert worker.wait(60) in (0, 1)
     assert not complaints([worker])

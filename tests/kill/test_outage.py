@@ -16,9 +16,7 @@ from support.proxy import Proxy
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
 
-SERVERS = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="K2: SQLite is a file, and has no server to lose"
-)
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite has no server")
 JOBS = """
 @jobs.job(name="held", max_attempts=3, timeout=60, lease=60)
 async def held(ctx: Context) -> None:
@@ -63,7 +61,7 @@ def test_a_server_that_stops_or_dies_and_comes_back(
         kit.module.app.close()
         end()
         down = time.time()
-        # It hears that its lease ran out, though nobody can tell it; the other one ends, and waits to be written.
+        # The short lease expires by the worker's own clock. The other job finishes, and its settlement has to wait.
         wait_until(lambda s=short: kit.effects("told lost", s), what=kit.story)
         kit.release(f"held {held}")
         wait_until(lambda h=held: kit.effects("end", h), what=kit.story)
@@ -80,7 +78,7 @@ def test_a_server_that_stops_or_dies_and_comes_back(
         assert (rows[held].attempt, len(kit.effects("start", held))) == (1, 1)
         assert (rows[short].attempt, len(kit.effects("start", short))) == (2, 2)
         assert all(len(kit.effects("start", id_)) == 1 for id_ in quick)
-        # One line when it begins and one when it is over, however many loops saw it.
+        # The worker logs one line when the outage begins and one when it ends, however many loops noticed it.
         wait_until(lambda n=number: len(logged([worker], "WARNING", "works again")) == n, what=kit.story)
         assert len(logged([worker], "WARNING", "'default' is failing")) == number
     assert not complaints([worker])
@@ -144,7 +142,7 @@ def test_all_connections_are_ended_by_the_server(
         table.wait(lambda rows: not [row for row in rows if row.state == "pending"], story=kit.story)
     kit.release(f"held {held}")
     table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
-    assert {row.attempt for row in table.rows()} == {1}  # none is spent by the death of a connection of ours
+    assert {row.attempt for row in table.rows()} == {1}  # losing a connection costs no attempt
     assert len(kit.effects("start")) == 31
     assert (
         len(logged([worker], "WARNING", "'default' is failing")) <= 6
@@ -163,7 +161,7 @@ def _end_sessions(database: Database, dialect: str) -> None:
     for row in found:
         try:
             database.server.run(f"KILL {row.id}")
-        except sa.exc.OperationalError:  # it ended by itself meanwhile
+        except sa.exc.OperationalError:  # the session has already ended
             continue
 
 
@@ -202,7 +200,7 @@ def test_a_database_that_does_not_answer_at_the_start(kill_kit, database: Databa
         begun = time.time()
         waiting = kit.start(url=silent.url)
         _refused(kit.start("--no-wait", url=_with_password(silent)))
-        assert time.time() - begun < 5 + 3  # the rest is for starting on a busy machine
+        assert time.time() - begun < 5 + 3  # 3 s are a margin for starting on a busy machine
         silent.mode("pass")
         kit.wait_for("start", timeout=60)
         assert len(logged([waiting], "WARNING")) <= 1
@@ -243,7 +241,7 @@ def test_a_database_that_is_read_only_for_a_while(
     kit = kill_kit(JOBS, own_database, job={"poll_ms": 50})
     held = kit.module.held.enqueue().id
     url = own_database.url
-    if dialect in {"mariadb", "mysql"}:  # root may write on a read-only server
+    if dialect in {"mariadb", "mysql"}:  # use another user, since root can write to a read-only server
         own_table.write("CREATE USER IF NOT EXISTS app@'127.0.0.1' IDENTIFIED BY 'app'")
         own_table.write(f"GRANT ALL ON {own_database.parsed.database}.* TO app@'127.0.0.1'")
         url = make_url(url).set(username="app", password="app").render_as_string(hide_password=False)
@@ -290,7 +288,7 @@ def test_a_read_only_schema_spends_no_attempt(kill_kit, database: Database, engi
 
 
 def _read_only(database: Database, table: Table, dialect: str, on: bool) -> None:
-    """PostgreSQL: sessions that are opened meanwhile stay read-only for ever, as on a server that was demoted."""
+    """Switch read-only mode. On PostgreSQL, sessions opened meanwhile stay read-only, as on a demoted server."""
     if dialect in {"mariadb", "mysql"}:
         table.write(f"SET GLOBAL read_only = {int(on)}")
         return

@@ -65,7 +65,7 @@ def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     worker = kit.start()
     until = time.monotonic() + 60
     while left():
-        if not worker.running:  # what a supervisor does
+        if not worker.running:  # restart it, as a supervisor would
             if rows is None:
                 Table(engine).end_leases()
             elif held == "lease":

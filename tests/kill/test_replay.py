@@ -1,4 +1,4 @@
-"""A bulk replay that is killed in the middle: what it did stays done, the rest waits for the next one (O2)."""
+"""A bulk replay that is killed halfway keeps its progress, and the next replay does the rest (O2)."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ SCHEDULERS = 4
 
 
 class Crew:
-    """Scheduler processes on one fast clock, which begins to run when all of them look at it."""
+    """Scheduler processes that share a fast clock, which starts when all of them are ready."""
 
     def __init__(self, database: Database, folder: Path, speed: float, minutes: int) -> None:
         self.began = folder / "began"
@@ -59,7 +59,7 @@ class Crew:
         self.killed += 1
 
     def end(self, seconds: float) -> None:
-        """Waits until each has made what was left, and looks how it ended."""
+        """Wait until each process has enqueued its remaining occurrences, and assert that it exits with 0."""
         for process, log in self.alive:
             assert process.wait(seconds) == 0, log.read_text()
 
@@ -113,7 +113,7 @@ def _rows(engine: sa.Engine) -> list[sa.Row]:
 
 
 def _sweep(engine: sa.Engine, rng: random.Random) -> Counter[tuple[str, datetime]]:
-    """Deletes some, as retention does; they are not made again."""
+    """Delete random jobs, as retention would, and return their counts. Schedulers must not enqueue them again."""
     rows = [row for row in _rows(engine) if rng.random() < 0.3]
     ids = [row.id for row in rows]
     with engine.begin() as connection:

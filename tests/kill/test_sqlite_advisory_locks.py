@@ -1,4 +1,4 @@
-"""Keys on SQLite are in the memory of one process: a second one is refused until the first is gone (C6)."""
+"""On SQLite, advisory locks live in one process. A second process is refused until the first is gone (C6)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from support.kill_tables import TABLES, Rows
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases("sqlite", reason="C6: elsewhere sessions lock the keys")
+pytestmark = pytest.mark.databases("sqlite", reason="C6: other databases use real advisory locks")
 
 VIDEOS = """
 videos = queue("videos", AdvisoryLock("one"))
@@ -44,7 +44,7 @@ def test_one_process_at_a_time_serves_keyed_tables_of_a_file(kill_kit, engine: s
     assert "this worker can't serve 'videos'" in second.stderr
     assert "--queue" in second.stderr
 
-    kit.start("--queue", "mails").ready()  # what has no keys is anybody's
+    kit.start("--queue", "mails").ready()  # any worker can serve a queue without advisory locks
     kit.module.mail.enqueue()
     kit.wait_for("mail")
     assert len(kit.effects("start")) == 1
@@ -53,7 +53,7 @@ def test_one_process_at_a_time_serves_keyed_tables_of_a_file(kill_kit, engine: s
     killed = time.monotonic()
     kit.release("middle")
     third = kit.start().ready()
-    again = kit.wait_for("start", 3)[1:]  # at once, though the lease covers the timeout of 30 s
+    again = kit.wait_for("start", 3)[1:]  # without waiting for the lease, which covers the 30 s timeout
     assert {(each.pid, each.record, each.attempt) for each in again} == {(third.pid, 1, 2), (third.pid, 2, 1)}
     assert time.monotonic() - killed < 15
     third.term()

@@ -1,4 +1,4 @@
-"""A SQLite file that another process keeps locked for seconds: everything waits, and goes on (K2)."""
+"""While another process locks the SQLite file for seconds, the worker waits, and then continues (K2)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from support.databases import SQLite
 from support.story import Table, complaints, logged
 
-pytestmark = pytest.mark.databases("sqlite", reason="K2: only there has one process the whole file to itself")
+pytestmark = pytest.mark.databases("sqlite", reason="K2: only SQLite lets one process lock the whole database")
 
 
 @contextmanager

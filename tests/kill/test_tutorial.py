@@ -97,7 +97,7 @@ class Newcomer:
         )
 
     def ends(self, *signals: signal.Signals) -> int:
-        """Signals for the worker; answers its exit code."""
+        """Send the signals to the worker, and return its exit code."""
         assert self.worker is not None
         for number in signals:
             self.worker.send_signal(number)

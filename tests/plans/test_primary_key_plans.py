@@ -20,7 +20,7 @@ from support.jobtable import JobTable
 
 
 @pytest.mark.databases(
-    "mariadb", "mysql", reason="L4: InnoDB locks every row that a statement reads; the other plans are measured"
+    "mariadb", "mysql", reason="L4: InnoDB locks every row that it reads; other tests measure the other databases"
 )
 def test_rows_are_accessed_by_primary_key(database: Database, engine: sa.Engine) -> None:
     # contract: L4, C2

@@ -1,4 +1,4 @@
-"""A pass of one schedule reads its own cursor and its own last record, however many there are of both (S5, T5, T6)."""
+"""A scheduler pass reads only its schedule's cursor and last job, however large the tables are (S5, T5, T6)."""
 
 from __future__ import annotations
 

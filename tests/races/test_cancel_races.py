@@ -1,4 +1,4 @@
-"""Cancels against claims, settlements, replays and operators' locks, in forced orders, and all at once (O4, L1, L2)."""
+"""Cancels that race with claims, settlements, replays and operators' locks, in forced and free order (O4, L1, L2)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def cancel(jobs: JobTable, id_: int, db: Store | None = None) -> State:
 
 
 def joined(jobs: JobTable, id_: int, session: Session) -> State:
-    """A cancel in a caller's transaction that goes on."""
+    """Cancel the job in the caller's transaction, which stays open."""
     return operation.run(jobs.db, cancel_one(jobs.db, id_), session.connection())
 
 
@@ -75,7 +75,7 @@ def test_a_waiting_record_that_somebody_has_locked_counts_as_running(
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET headers = '{}', attempt = 0 WHERE id = :id", id=id_)
         assert cancel(jobs, id_) is State.RUNNING
-        assert carried(jobs) == []  # nor does the step that carries it out wait
+        assert carried(jobs) == []  # processing the request doesn't wait either
         assert [record.id for record in jobs.claim(5)] == [other]
         blocker.rollback() if how == "rolls back" else blocker.commit()
     assert [(record.id, bool(record.cancelled)) for record in jobs.claim(5)] == [(id_, True)]
@@ -203,7 +203,7 @@ def test_a_replay_deletes_a_stale_cancel_request(jobs: JobTable, category: str) 
     assert (carried(jobs), jobs.cancels()) == ([], {})
     [record] = jobs.claim()
     assert (record.id, bool(record.cancelled)) == (lease.id, False)
-    assert cancel(jobs, lease.id) is State.RUNNING  # the next life can be cancelled as the first one could
+    assert cancel(jobs, lease.id) is State.RUNNING  # the replayed job can be cancelled again
     assert list(jobs.cancels()) == [lease.id]
 
 
@@ -219,7 +219,7 @@ def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: D
             "UPDATE rowlock_job SET state = 'pending', finished_at = NULL, attempt = 0 WHERE id = :id", id=lease.id
         )
         assert carried(jobs) == []
-        assert list(jobs.cancels()) == [lease.id]  # it could not see the record, so it keeps the cancel
+        assert list(jobs.cancels()) == [lease.id]  # the job is locked, so the request is kept
         blocker.execute("DELETE FROM rowlock_cancel WHERE job_id = :id", id=lease.id)
         assert carried(jobs) == []
         blocker.commit()
@@ -253,7 +253,7 @@ def test_cancelled_jobs_never_run_under_concurrency(jobs: JobTable) -> None:
     others = [jobs.another() for _ in range(5)]
 
     def work(db: Store) -> None:
-        """Claims, and tries everything again."""
+        """Claim jobs and settle each as a retry, until all are cancelled."""
         while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in jobs.rows()):
             begun = time.monotonic()
             records = db.run(claim, jobs.scope(), 7)

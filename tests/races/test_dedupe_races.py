@@ -34,7 +34,7 @@ def charge(app: App) -> Any:
 
 
 class Passing:
-    """Between a look and the insert that follows it, a record of each looked-for key comes, runs and succeeds."""
+    """Between the deduplication check and the insert, commits a succeeded job for each checked key."""
 
     def __init__(self, engine: sa.Engine, app: App, charge: Any, patch: pytest.MonkeyPatch, times: int = 1) -> None:
         self.made: dict[str, int] = {}
@@ -128,7 +128,7 @@ def test_a_concurrent_success_deduplicates_in_the_callers_transaction(
         pytest.skip("only postgresql, mariadb: E5: SQLite has no such levels")
     with engine.connect().execution_options(isolation_level=level) as caller:
         if engine.name == "postgresql" or level == "REPEATABLE READ":
-            caller.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()  # a snapshot from before
+            caller.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()  # takes a snapshot before the race
         passing = Passing(engine, app, charge, monkeypatch)
         if many:
             answers = charge.enqueue_many(
@@ -138,7 +138,7 @@ def test_a_concurrent_success_deduplicates_in_the_callers_transaction(
         else:
             answers = [charge.using(caller, key="a").enqueue()]
         assert answers == [Enqueued(passing.made[key], False, State.SUCCEEDED) for key in ("a", "b")[: len(answers)]]
-        # The transaction is as good as before, and its own records are its own.
+        # The transaction is still usable, and sees its own jobs.
         mine = charge.using(caller, key="mine").enqueue()
         assert mine.created
         assert charge.using(caller, key="mine").enqueue() == Enqueued(mine.id, False, State.PENDING)

@@ -52,7 +52,7 @@ def cancelling(jobs: JobTable, lease: LeaseRef) -> bool:
 
 
 def settling_with_others(jobs: JobTable, lease: LeaseRef) -> bool:
-    """Through the set-wise call, singly afterwards if somebody has the row: what the settler does."""
+    """Settle as the settler does: in a batch, and then alone if the row was locked."""
     one = Settlement(lease.id, lease.token, State.PENDING, "retry", delay_ms=0)
     verdict = jobs.db.run(settle, [one])[0]
     if verdict is SettleResult.BUSY:
@@ -64,7 +64,7 @@ ACTS = [renewing, settling, settling_with_others]
 
 
 class Wait:
-    """An act that waits at the row, behind a blocker; `passed` returns when the database's clock says so."""
+    """An operation that waits for a row that a blocker has locked. `passed` waits by the database's clock."""
 
     def __init__(
         self, jobs: JobTable, blocker: Blocker, lease: LeaseRef, act: Callable[[JobTable, LeaseRef], bool]
@@ -82,7 +82,7 @@ class Wait:
 
 
 class ShortWait(Wait):
-    """With a lease that ends while the act waits. On a slow machine it ends before: then a longer one is tried."""
+    """A wait during which the lease expires. If it expires too early on a slow machine, a longer lease is tried."""
 
     def __init__(self, jobs: JobTable, blocker: Blocker, act: Callable[[JobTable, LeaseRef], bool]) -> None:
         for longer in (1, 4, 16, 64):
@@ -96,7 +96,6 @@ class ShortWait(Wait):
         raise AssertionError("the act never got to the row before its lease ended")
 
     def outlast(self) -> None:
-        """Waits until the lease has ended."""
         self.passed(self.lease)
 
 
@@ -129,7 +128,7 @@ def test_a_lease_that_ends_during_the_wait_is_refused(
     assert row.lease_expires_at <= wait.begun + wait.lease
 
 
-@pytest.mark.databases("postgresql", reason="L2: the plan decides what a PostgreSQL statement reads first")
+@pytest.mark.databases("postgresql", reason="L2: only on PostgreSQL does the plan decide what a statement reads first")
 @pytest.mark.parametrize("plan", ["enable_seqscan", "enable_indexscan"])
 @pytest.mark.parametrize("ends", ["ended", "was renewed"])
 @pytest.mark.foundation("The clock is read after the lock")
@@ -139,7 +138,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
     # contract: L2
     database.server.run(f"ALTER DATABASE {database.parsed.database} SET {plan} = off")
     database.server.run(f"ALTER DATABASE {database.parsed.database} SET enable_bitmapscan = off")
-    jobs.db.close()  # the next connection has the plan
+    jobs.db.close()  # the settings apply only to new connections
     with Blocker(database) as blocker:
         wait = ShortWait(jobs, blocker, renewing)
         if ends == "was renewed":
@@ -216,14 +215,14 @@ def test_a_wait_for_a_row_is_bounded_and_distinguished_from_an_outage(
                 act(jobs, lease)
             assert jobs.db.dialect.errors.is_lock_timeout(failure.value)
             assert not jobs.db.dialect.errors.is_conflict(failure.value)
-        assert act(jobs, lease)  # the connection is as good as before
+        assert act(jobs, lease)  # the connection is still usable
 
 
 # --- many at once -----------------------------------------------------------------------------------------------------
 
 
 def drained(jobs: JobTable, db: Store, limit: int) -> list[int]:
-    """Claims until nothing is pending; a claim that comes back empty before that lost a race, and goes on."""
+    """Claim until a claim returns nothing, and return the claimed ids."""
     mine: list[int] = []
     while batch := db.run(claim, jobs.scope(jobs=("a", "b"), lease_ms=LEASE_MS), limit):
         mine += [record.id for record in batch]

@@ -41,7 +41,7 @@ def test_concurrent_replays_change_each_job_once(app: App, table: JobTable) -> N
         return app.jobs.replay(state="dead")
 
     done = in_threads(*[replay] * 4)
-    left = app.jobs.replay(state="dead").count  # what one passed over since another had it, that one changed
+    left = app.jobs.replay(state="dead").count  # a job that one replay skipped was locked, and so replayed, by another
     assert sum(each.count for each in done) + left == 600
     assert left == 0
     assert set(table.states()) == {"pending"}
@@ -157,7 +157,7 @@ def test_a_replay_that_loses_its_key_between_check_and_write(
     lost, free = table.dead(key="k")[0], table.dead()[0]
     at = "'2027-01-01 00:00:00.000000'"
     key = "`key`" if database.dialect in {"mariadb", "mysql"} else "key"
-    with Blocker(database) as other:  # a plain INSERT of somebody's: it takes no lock that is looked at first
+    with Blocker(database) as other:  # a plain INSERT, without the key's lock that Rowlock checks first
         other.execute(
             "INSERT INTO rowlock_job (job, fingerprint, payload, queue, priority, state, run_at, attempt,"
             f" max_attempts, timeout_ms, created_at, {key})"

@@ -39,7 +39,7 @@ def job(cron: str | None = "* * * * *", name: str = "tick", **options: Any) -> A
 
 
 def begun(table: JobTable, tick: Any) -> None:
-    """A cursor, and three minutes that are due."""
+    """Register the schedule, and advance the clock so that three occurrences are due."""
     register(table.db, tick._definition.app())
     table.clock.move(minutes=3)
 
@@ -79,7 +79,7 @@ def minutes(table: JobTable) -> list[int]:
     return [(row.run_at - NOON) // MINUTE for row in table.rows()]
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite the second waits, see below")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite, the second scheduler waits (see below)")
 @pytest.mark.main
 def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None:
     # contract: T5
@@ -96,7 +96,7 @@ def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None
     assert minutes(table) == [1, 2, 3]
 
 
-@pytest.mark.databases("sqlite", reason="T5: one writer; on the others the second passes over it, see above")
+@pytest.mark.databases("sqlite", reason="T5: on other databases, the second scheduler skips the cursor (see above)")
 @pytest.mark.main
 def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: JobTable, database: Database) -> None:
     # contract: T5

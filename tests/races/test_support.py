@@ -12,9 +12,7 @@ from support.races import Blocker, in_background, wait_for_waiters
 from support.urls import sync_url
 from support.waiting import in_threads
 
-SERVERS = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="SQLite is a file: it has no server and no network"
-)
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no server and no network")
 
 
 @pytest.fixture

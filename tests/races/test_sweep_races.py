@@ -63,7 +63,8 @@ def test_a_record_that_is_replayed_between_check_and_deletion_survives(table: Jo
 @pytest.mark.main
 def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: JobTable, database: Database) -> None:
     # contract: N3, L2
-    table.add(2_000, state="dead", finished_at=table.now())  # MariaDB reads a table of five rows whole, and waits
+    # With only five rows, MariaDB would scan the table and wait.
+    table.add(2_000, state="dead", finished_at=table.now())
     ids = ended(table, 5)
     page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     with Blocker(database) as blocker:
@@ -74,7 +75,7 @@ def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: Jo
     assert [row.id for row in table.rows() if row.state != "dead"] == [ids[2]]
 
 
-@pytest.mark.databases("sqlite", reason="C7: elsewhere rows are locked one by one")
+@pytest.mark.databases("sqlite", reason="C7: other databases lock single rows")
 def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it(
     table: JobTable, database: Database
 ) -> None:
@@ -112,7 +113,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     one = in_background(lambda: all_of_them(table.db, parts))
     two = in_background(lambda: all_of_them(other, parts))
     deleted = one.result(60) + two.result(60)
-    again = all_of_them(table.db, parts)  # those that were passed over, the other one holding them
+    again = all_of_them(table.db, parts)  # any rows that were skipped because they were locked
     assert deleted + again == 600
     assert left(table) == []
 
