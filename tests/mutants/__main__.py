@@ -1,8 +1,7 @@
-"""`make mutants`: leaves out each condition of tests/mutants/catalogue.py in a copy of the tree, and runs the tests
-that must notice. Prints a table; the exit code is 1 if one survives.
+"""`make mutants` removes each condition of catalogue.py from a copy of the tree, and runs the tests that must fail.
 
-Words behind the command choose mutants by their names, and databases: `make mutants ARGS="rescue sqlite"`.
-
+It prints a table, and exits with 1 if a mutant survives.
+Arguments select mutants by name, and databases: `make mutants ARGS="rescue sqlite"`.
 With `--chaos`, it plants each bug of chaos_catalogue.py instead, and prints the rules of `make chaos` that found it.
 To save time, it first tries only the run's phase without faults. `--full` goes straight to the default run.
 With `--together`, each word chooses bugs by itself, and one default run has them all.
@@ -98,7 +97,7 @@ def _rules(tree: Path, mutant: Mutant, database: str, *, full: bool) -> str | No
 
 
 def _killer(tree: Path, mutant: Mutant, database: str) -> str | None:
-    """The first test that fails; None if all pass. What can not be run at all is an error, no death."""
+    """Return the first test that fails, or None if all pass. Exit with an error if the tests can't run."""
     environment = {**os.environ, "PYTHONPATH": str(tree / "src"), "PYTHONDONTWRITEBYTECODE": "1"}
     left_out = " or ".join(["slow", *(each for each in DIALECTS if each != database)])  # unit tests have no database
     command = [sys.executable, "-m", "pytest", "-x", "-q", "-m", f"not ({left_out})", "-p", "no:cacheprovider"]

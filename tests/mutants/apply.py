@@ -1,4 +1,4 @@
-"""Changing texts of a tree, and putting them back."""
+"""Applying a mutant to a source tree, and restoring the tree."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ ROOT = Path(__file__).parents[2]
 
 
 class NotThere(ValueError):
-    """The source has moved on; the catalogue must follow."""
+    """The source no longer contains the text that a mutant replaces. Update the catalogue."""
 
 
 def changed(tree: Path, mutant: Mutant) -> dict[Path, str]:
-    """The mutant's files as they would be. Raises `NotThere`."""
+    """Return the contents of the files that the mutant changes, without writing them. Raises `NotThere`."""
     texts: dict[Path, str] = {}
     for change in mutant.changes:
         path = tree / change.file
@@ -31,7 +31,7 @@ def changed(tree: Path, mutant: Mutant) -> dict[Path, str]:
 
 @contextmanager
 def mutate(tree: Path, mutant: Mutant) -> Iterator[None]:
-    """In a copy, never in the tree that somebody works in."""
+    """Apply the mutant within the block. `tree` must be a copy, never the working tree."""
     assert tree.resolve() != ROOT.resolve()
     texts = changed(tree, mutant)
     before = {path: path.read_text() for path in texts}

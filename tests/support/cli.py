@@ -41,9 +41,9 @@ class Result:
 
 @contextmanager
 def commands(capsys: pytest.CaptureFixture[str], folder: Path) -> Iterator[Callable[..., Result]]:
-    """Commands run in `folder`; the modules that they import from it are forgotten afterwards.
+    """Run commands in `folder`, and afterwards unload the modules that they imported from it.
 
-    They see the groups that are declared from here on, and not those of other test modules.
+    The commands see only the groups that are declared from now on, not those of other test modules.
     """
     path, modules, groups = list(sys.path), set(sys.modules), group_registry._groups
     group_registry._groups = weakref.WeakSet()

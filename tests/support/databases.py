@@ -28,7 +28,7 @@ def new_name() -> str:
 
 
 class Database:
-    """One test's database. `url` is what a user would write; engines are the suite's own."""
+    """One test's database. `url` is what a user would write, and the suite's engines use the other URLs."""
 
     dialect: str
     is_migrated = False
@@ -57,7 +57,7 @@ class Database:
         raise NotImplementedError
 
     def waiting(self) -> int:
-        """How many sessions wait for a lock at this moment."""
+        """Return the number of sessions that are waiting for a lock."""
         raise NotImplementedError
 
     @cached_property
@@ -101,14 +101,14 @@ class SQLite(Database):
 
     def sessions(self) -> list[str]:
         descriptors = Path("/proc/self/fd")
-        if not descriptors.exists():  # macOS: the write lock below is all that can be seen
+        if not descriptors.exists():  # on macOS, only the write lock can be observed
             return []
         return [
             f"open file {target}" for fd in descriptors.iterdir() if (target := _target(fd)).startswith(str(self.path))
         ]
 
     def locked(self) -> bool:
-        """Whether somebody holds the write lock."""
+        """Return whether any connection holds the write lock."""
         connection = sqlite3.connect(self.path, timeout=0, isolation_level=None)
         try:
             connection.execute("BEGIN IMMEDIATE")
@@ -227,12 +227,12 @@ class MariaDB(Database):
         return [f"session {row.id} {row.command}: {row.info}" for row in self._processes()]
 
     def waiting(self) -> int:
-        # Not information_schema.innodb_trx: it answers from a cache that polling keeps from ever being refreshed.
+        # information_schema.innodb_trx won't do. It reads from a cache that is never refreshed while we poll it.
         status = self.server.run("SHOW ENGINE INNODB STATUS")[0][2]
         blocks = [block for block in status.split("---TRANSACTION ") if "\nLOCK WAIT " in block]
         waiters = {int(found[1]) for block in blocks if (found := re.search(r"thread id (\d+)", block))}
         in_engine = waiters & {row.id for row in self._processes()}
-        # Waits for GET_LOCK and for DDL are the server's, not InnoDB's, and show in the session's state.
+        # InnoDB doesn't report waits for GET_LOCK or DDL. They show in the session's state.
         elsewhere = {
             row.id for row in self._processes() if row.state == "User lock" or "metadata lock" in (row.state or "")
         }
@@ -247,7 +247,7 @@ class MariaDB(Database):
         for row in found:
             try:
                 self.server.run(f"KILL {row.id}")
-            except sa.exc.OperationalError:  # it ended by itself meanwhile
+            except sa.exc.OperationalError:  # the session has already ended
                 continue
         return len(found)
 

@@ -74,7 +74,7 @@ def _released(point: str) -> bool:
 
 
 def effects(what: str | None = None, record: int | None = None) -> list[Effect]:
-    """All effects so far in the order in which they happened, or those of one kind or record."""
+    """Return the effects so far in order, optionally only those of one kind or one record."""
     lines = Path(os.environ[FILE]).read_text(encoding="utf-8").splitlines()
     complete = ",".join(line for line in lines if line.endswith("]"))
     found = [Effect(*row) for row in json.loads(f"[{complete}]")]

@@ -33,14 +33,14 @@ class End(NamedTuple):
 
 
 class Work:
-    """A queue `work` in one of the forms `HELD`; `key` is the template of its advisory lock."""
+    """A queue table `work` in one of the claim forms of `HELD`. `key` is the template of its advisory lock."""
 
     def __init__(self, live: Live, form: str, *, key: str = "work-{id}", **options: Any) -> None:
         self.rows = Queue(live, form, "attempt", "run_at", "priority", name="work", key=key, **options)
         self.letters = self.rows.letters("dead_work")
 
     def serve(self, *, workers: int | None = None, **options: Any) -> Callable[[Callable[..., Any]], Any]:
-        """Declares the handler, which takes a Context alone."""
+        """Return a decorator that subscribes a handler whose only parameter is a Context."""
         options = {"max_attempts": 3, "timeout": 20} | options
         more = {} if workers is None else {"workers": workers}
         return self.rows.subscribe(dead_letter=self.letters, **more, **options)

@@ -1,4 +1,4 @@
-"""The job table of a test's database, and the store's functions on it, with a clock that the test moves.
+"""The job table of a test's database, with the store's functions and a clock that the test moves.
 
 with JobTable(database) as jobs:
     first, second = jobs.add(2, priority=5)
@@ -54,7 +54,7 @@ def with_end(columns: dict[str, Any], at: Any = schema.job.c.created_at) -> dict
 
 
 class JobTable:
-    """`real_time` takes the database's own clock in place of one that the test moves."""
+    """A test's job table. With `real_time`, it uses the database's clock instead of one that the test moves."""
 
     def __init__(self, database: Database, *, real_time: bool = False, wait_ms: int = 10_000) -> None:
         self.clock = MovedClock()
@@ -190,7 +190,7 @@ class JobTable:
 
 @contextmanager
 def statements(engine: sa.Engine) -> Iterator[list[str]]:
-    """The statements that this engine sends within the block, transaction control by `exec_driver_sql` included."""
+    """Collect the statements that the engine sends within the block, including BEGIN or COMMIT sent as SQL."""
     sent: list[str] = []
 
     def note(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:

@@ -23,7 +23,7 @@ def queue(name: str, claim, *more) -> QueueTable:
 
 
 class Rows:
-    """The user's tables of a kit's program."""
+    """The queue tables of a kill kit's program."""
 
     def __init__(self, kit: Any, engine: sa.Engine) -> None:
         self.engine = engine

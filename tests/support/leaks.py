@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from support.databases import Database, SQLite
 from support.waiting import TookTooLong, wait_until
 
-GRACE = 10.0  # seconds; servers notice a closed connection a moment later, busy ones later than that
+GRACE = 10.0  # seconds; a busy server can be slow to notice a closed connection
 IS_SQLALCHEMY_2_0 = sa.__version__.startswith("2.0.")
 
 

@@ -1,4 +1,4 @@
-"""Runs the code of a documentation page: `python -m support.pages PAGE`, in the folder in which it shall work.
+"""Run the code of a documentation page in the current folder: `python -m support.pages PAGE`.
 
 Blocks of one page run in order and share one namespace. ```python is executed (top-level `await` works); the `$ ` lines
 of ```console and ```shell go to bash and must end with 0. A comment before a block changes that:
@@ -52,7 +52,7 @@ BOUND = 60  # seconds for one command
 
 
 class BadPage(Exception):
-    """A block did not do what the page says."""
+    """A code block didn't do what the page says."""
 
 
 @dataclass(frozen=True)

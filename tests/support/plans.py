@@ -1,4 +1,4 @@
-"""What statements read, as each database counts it: rows, pages, steps; and where they read without an index.
+"""Measuring what statements read (rows, pages or steps, depending on the database), and finding full scans.
 
 read = measure(conn, lambda: claim.claim(conn, db, source, 16))
 assert read.rows <= 10 * len(read.answer) + 100

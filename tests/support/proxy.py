@@ -1,4 +1,4 @@
-"""A TCP proxy before a database server: passes, refuses, resets, delays, or swallows what goes through it.
+"""A TCP proxy in front of a database server. It passes, refuses, resets, delays or drops the traffic.
 
 with Proxy(own_server.url) as proxy:
     app = App(proxy.url)
@@ -37,7 +37,7 @@ SSL_REQUEST = struct.pack("!ii", 8, 80877103)
 
 
 class _Link:
-    """One client's connection and its counterpart to the server."""
+    """One client's connection, and the matching connection to the server."""
 
     def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter) -> None:
         self.client, self.server = client, server
@@ -128,7 +128,7 @@ class Proxy:
 
     @property
     def url(self) -> str:
-        """The target's URL through this proxy, as a user writes it."""
+        """The target's URL through this proxy, as a user would write it."""
         return plain(self._target.set(host="127.0.0.1", port=self.port).difference_update_query(["unix_socket"]))
 
     @property
@@ -165,7 +165,7 @@ class Proxy:
         commit: bool = False,
         skip: int = 0,
     ) -> None:
-        """Cut the one connection that next sends `pattern`, once the server has answered to it; the answer is lost.
+        """Cut the next connection that sends `pattern` after the server has responded, so that the response is lost.
 
         With "late", the request reaches the server only at `resume`, even if its client is gone by then.
         The first `skip` matches pass.
@@ -286,7 +286,7 @@ class Proxy:
         self._links.add(link)
         try:
             await asyncio.gather(self._up(link, reader), self._down(link, from_server))
-        except asyncio.CancelledError:  # the proxy ends; a stream's callback would print it
+        except asyncio.CancelledError:  # the proxy is closing, and asyncio would log this error
             pass
         finally:
             self._links.discard(link)
@@ -393,7 +393,7 @@ class Proxy:
             await self._never.wait()
 
     def _dark(self, link: _Link) -> bool:
-        """Whether the end of one side must be hidden from the other."""
+        """Return whether to hide from one side that the other has closed its connection."""
         return self._mode == "blackhole" or link.cut == "blackhole"
 
     async def _chunks(self, link: _Link, reader: asyncio.StreamReader):

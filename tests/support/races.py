@@ -1,4 +1,4 @@
-"""Forcing the order of two steps: a second session that holds a lock, and a way to know that somebody waits for it.
+"""Forcing the order of two steps, with a second session that holds a lock and a way to detect its waiters.
 
 with Blocker(database) as blocker:
     blocker.lock_row("rowlock_job", id=1)
@@ -54,13 +54,13 @@ class Blocker:
         self._engine.dispose()
 
     def begin(self) -> None:
-        """Open the transaction; on SQLite this takes the write lock, the only lock that there is."""
+        """Begin the transaction. On SQLite, this takes the write lock."""
         if self._sqlite and not self._open:
             self._connection.exec_driver_sql("BEGIN IMMEDIATE")
         self._open = True
 
     def lock_row(self, table: str, **key: object) -> sa.Row:
-        """Lock the row that these columns name, as an operator's SELECT … FOR UPDATE does, and return it."""
+        """Lock and return the row with these column values, like an operator's SELECT … FOR UPDATE."""
         where = " AND ".join(f"{column} = :{column}" for column in key)
         return self.execute(f"SELECT * FROM {table} WHERE {where}{'' if self._sqlite else ' FOR UPDATE'}", **key)[0]
 
@@ -82,15 +82,15 @@ class Blocker:
         self._open = False
         if self._sqlite:
             self._connection.exec_driver_sql(how)
-        # SQLAlchemy's own view of the transaction ends too; on SQLite there is nothing left to do for the driver.
+        # End SQLAlchemy's transaction too. On SQLite, the driver has nothing left to do.
         self._connection.commit() if how == "COMMIT" else self._connection.rollback()
 
 
 def wait_for_waiters(database: Database, count: int = 1, timeout: float = BOUND) -> None:
-    """Return once `count` sessions wait for a lock in this database.
+    """Wait until `count` sessions are waiting for a lock in this database.
 
-    PostgreSQL: pg_stat_activity. MariaDB: InnoDB's lock waits, GET_LOCK and waits for DDL. SQLite: writing statements
-    of this process under way; the caller's Blocker holds the write lock and was made before they began.
+    On PostgreSQL, this reads pg_stat_activity. On MariaDB, it counts waits for InnoDB's locks, GET_LOCK and DDL.
+    On SQLite, it counts this process's running writes, so create the Blocker and take its lock before they begin.
     """
     wait_until(
         lambda: database.waiting() >= count,

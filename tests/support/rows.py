@@ -21,7 +21,7 @@ NOW = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
 
 def stamp(engine: sa.Engine, ago: timedelta, column: sa.Column[Any]) -> datetime:
-    """`NOW - ago` as a user's program would write it."""
+    """Return `NOW - ago` as a user's program would write it to this column."""
     at = NOW - ago
     aware = getattr(column.type, "timezone", False) and engine.dialect.name == "postgresql"
     return at if aware else at.replace(tzinfo=None)

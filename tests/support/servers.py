@@ -1,4 +1,4 @@
-"""Finding a database server for the suite: one that is named, else one that runs here, else a throw-away one."""
+"""Finding a database server for the suite: a configured one, else a running local one, else a temporary one."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Server:
         return ".".join(map(str, self.engine.dialect.server_version_info or "?"))
 
     def run(self, sql: str, **values: object) -> list[sa.Row]:
-        """One statement on a connection of the suite's own, outside of the tests' databases."""
+        """Run one statement on the suite's admin connection, outside the tests' databases."""
         with self.engine.connect() as connection:
             result = connection.execute(sa.text(sql), values)
             return list(result) if result.returns_rows else []
@@ -106,7 +106,7 @@ def _local_urls(dialect: str) -> Iterator[URL]:
 
 
 def _refusal(dialect: str, url: URL) -> str | None:
-    """Why this URL can't be used, or None."""
+    """Return why this URL can't be used, or None if it can."""
     timeout = {"connect_timeout": 3}
     engine = sa.create_engine(sync_url(url), poolclass=sa.NullPool, connect_args=timeout)
     try:

@@ -48,20 +48,20 @@ def all_on_sqlite(name: str, values: Iterable[Any]) -> pytest.MarkDecorator:
 
 
 def limits(dialect: str, *, lease: float = 1.0) -> str:
-    """Options of a job that a test stops within a moment of its start, and whose lease is short.
+    """Return the options for a job with a short lease, which the test interrupts soon after its start.
 
-    On SQLite a lease covers the timeout (L5), so that there both are a little longer.
+    On SQLite, the lease must cover the timeout (L5), so the timeout is short and the lease a little longer.
     """
     return f"timeout={lease + 1.2}, lease={lease + 1.4}" if dialect == "sqlite" else f"timeout=30, lease={lease}"
 
 
 def lease_of(dialect: str, *, lease: float = 1.0) -> float:
-    """The lease that `limits` gives, in seconds."""
+    """Return the lease that `limits` sets, in seconds."""
     return lease + 1.4 if dialect == "sqlite" else lease
 
 
 class Table:
-    """The job table, read by a connection of the test's own."""
+    """The job table, read through the test's own connection."""
 
     def __init__(self, engine: sa.Engine) -> None:
         self.engine = engine
@@ -101,7 +101,7 @@ class Table:
         return Counter(row.state for row in self.rows(job))
 
     def ends(self) -> dict[str, tuple[str, int, str | None]]:
-        """(state, attempts, category) by job, for tests with one record of each."""
+        """Return (state, attempts, category) by job name, for tests that enqueue each job once."""
         return {row.job: (row.state, row.attempt, row.error_category) for row in self.rows()}
 
     def wait(
@@ -123,7 +123,7 @@ class Row(dict[str, Any]):
 
 
 def logged(workers: Iterable[Worker], level: str, text: str = "") -> list[str]:
-    """The log lines of these workers at this level that have this text in them."""
+    """Return the workers' log lines at this level that contain `text`."""
     lines = [line for worker in workers for line in worker.stderr.splitlines()]
     return [line for line in lines if f" {level} rowlock: " in line and text in line]
 

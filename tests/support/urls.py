@@ -1,4 +1,4 @@
-"""URLs as a user writes them, and the same with a driver named, for the suite's own engines."""
+"""Converting between URLs as users write them and URLs with a driver, which the suite's engines need."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ def async_url(url: URL | str) -> URL:
 
 
 def plain(url: URL) -> str:
-    """The text of the URL without a driver, as a user writes it."""
+    """Return the URL as a string without a driver, as a user would write it."""
     return url.set(drivername=url.get_backend_name()).render_as_string(hide_password=False)

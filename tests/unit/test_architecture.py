@@ -15,7 +15,7 @@ from rowlock.store.utc_datetime import Instant
 ROOT = Path(__file__).parents[2]
 SOURCE = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
-# The kits that stand for the world outside: they poll, delay, and hold handlers.
+# These may sleep because they simulate the outside world: they poll, delay, and hold handlers.
 MAY_SLEEP = (
     "tests/chaos/",
     "tests/kill/",
@@ -34,7 +34,7 @@ PAIRS = r"min_(\w+), max_\1|first_(\w+), longest_\2|low, high|start, end|args, k
 
 
 def offending(files: list[Path], pattern: str, but_not: tuple[str, ...] = ()) -> list[str]:
-    """file:line of every match; `but_not` are beginnings of paths that may."""
+    """Return every match with its file and line, except in paths that start with one of `but_not`."""
     found = []
     for file in files:
         name = file.relative_to(ROOT).as_posix()

@@ -406,7 +406,7 @@ async def test_a_drain_requeues_unstarted_jobs_without_spending_attempts() -> No
         ran.append(1)
 
     harness = SlotsHarness(jobs)
-    harness.start(harness.record(in_loop))  # its task has not taken its first step
+    harness.start(harness.record(in_loop))  # its task hasn't started running yet
     harness.resources.begin_shutdown()
     harness.start(harness.record(in_loop))
     await harness.ended()

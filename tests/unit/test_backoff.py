@@ -1,4 +1,4 @@
-# What is refused is tried, and private facts are looked at.
+# These tests pass invalid arguments on purpose, and read private attributes.
 # pyright: reportArgumentType=false, reportPrivateUsage=false
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The forms in which records are held, and the keys of advisory locks (C1, C6, M2)."""
+"""Claim forms, and the keys of advisory locks (C1, C6, M2)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How many connections a worker needs, and pools that have fewer (C8)."""
+"""How many connections a worker needs, and what happens if its pool is smaller (C8)."""
 
 from __future__ import annotations
 

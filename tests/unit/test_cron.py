@@ -25,7 +25,7 @@ def at(text: str) -> datetime:
 # --- what is one, and what is none (T1) ----------------------------------------------------------------------
 
 ACCEPTED = [
-    # text, a field's index, its values
+    # The expression, a field's index, and that field's values.
     ("* * * * *", 0, set(range(60))),
     ("0 * * * *", 0, {0}),
     ("59 * * * *", 0, {59}),
@@ -52,12 +52,12 @@ ACCEPTED = [
     ("  0\t9  * *   1-5 ", 4, {1, 2, 3, 4, 5}),
     ("0 0 29 2 *", 2, {29}),  # leap years have it
     ("0 0 31 1,2 *", 2, {31}),  # January has it
-    ("0 0 31 2 1", 2, {31}),  # the Mondays in February occur
+    ("0 0 31 2 1", 2, {31}),  # also matches every Monday in February
     ("0 0 30 4 *", 2, {30}),
 ]
 
 REFUSED = [
-    # text, what the message must say: the field, the value, the remedy
+    # The expression, and what its error message must contain.
     ("", "0 fields"),
     ("   ", "0 fields"),
     ("* * * *", "4 fields"),
@@ -107,7 +107,7 @@ REFUSED = [
     ("+1 * * * *", "isn't valid cron syntax"),
     ("0x1 * * * *", "isn't valid cron syntax"),
     ("** * * * *", "isn't valid cron syntax"),
-    ("٣ * * * *", "isn't valid cron syntax"),  # a digit, and none of ours
+    ("٣ * * * *", "isn't valid cron syntax"),  # a non-ASCII digit
     ("H * * * *", "isn't valid cron syntax"),
     ("0 9 * * *\n", "isn't valid cron syntax"),
     ("0 9 * *\u00a0*", "fields"),
@@ -117,7 +117,7 @@ REFUSED = [
     ("0 0 30 2 *", "never occurs"),
     ("0 0 30,31 2 *", "never occurs"),
     ("0 0 31 4,6,9,11 *", "never occurs"),
-    ("0 0 31 2 0-6", "never occurs"),  # every day of the week is no restriction
+    ("0 0 31 2 0-6", "never occurs"),  # listing every weekday is the same as *
     ("0 0 31 2 */1", "never occurs"),
     ("1," * 300 + "1 * * * *", "512 bytes"),
     (f"*/{'9' * 503} * * * *", "512 bytes"),
@@ -265,7 +265,7 @@ def test_leap_day() -> None:
 
 
 def brute(cron: Cron, first: datetime, count: int) -> list[datetime]:
-    """Every minute looked at on its own, by the letter of T2."""
+    """Return the matching minutes by testing each one against the rules of T2."""
     minutes, hours, of_month, months, of_week = cron._fields
     found = []
     for n in range(count):
@@ -281,7 +281,7 @@ def brute(cron: Cron, first: datetime, count: int) -> list[datetime]:
 
 
 def legal(rng: random.Random) -> str:
-    """A random legal text, in which every form occurs, and which may never occur."""
+    """Return a random, well-formed cron expression. It can use any syntax, and may never match."""
 
     def item(low: int, high: int) -> str:
         first, last = sorted((rng.randint(low, high), rng.randint(low, high)))
@@ -340,15 +340,14 @@ def test_next_and_previous_from_any_instant(seed: int) -> None:
         assert cron.previous(following + timedelta(microseconds=1)) == following
         assert cron.next(before - timedelta(microseconds=1)) == before
         assert list(cron.between(before, following)) == [following] or cron.matches(moment)
-        if cron.next(before) != following:  # the instant itself is one: it is neither before nor after itself
+        if cron.next(before) != following:  # the instant itself matches, and both `next` and `previous` exclude it
             assert cron.next(before) == moment
 
 
 @pytest.mark.parametrize("seed", range(200, 204))
 def test_agreement_with_another_library(seed: int) -> None:
     # contract: T1, T2. cronsim follows Debian's cron, where a day field that begins with * is unrestricted, and one
-    # that admits every day in other words is not; a range of one value and a step mean "from it on" there. Texts in
-    # which that matters are left out.
+    # that lists every day is not. It also reads a range such as 5-5/2 as "from 5 on". Such expressions are skipped.
     rng, compared = random.Random(seed), 0
     for cron in crons(seed, 300):
         of_month, of_week = (cron.text.split()[index] for index in (2, 4))
@@ -395,7 +394,7 @@ def test_several_occurrences_are_returned_as_a_list() -> None:
 def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
     # contract: T1
     daily = Cron("30 1 * * *")
-    east = datetime(2026, 3, 29, 1, 45, tzinfo=timezone(timedelta(hours=2)))  # 23:45 of the day before in UTC
+    east = datetime(2026, 3, 29, 1, 45, tzinfo=timezone(timedelta(hours=2)))  # 23:45 UTC on the day before
     assert daily.next(east) == at("2026-03-29 01:30")
     assert daily.next(east).tzinfo is UTC
     naive = datetime(2026, 3, 29)  # noqa: DTZ001 - what is refused

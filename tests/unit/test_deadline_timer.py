@@ -18,7 +18,7 @@ from support.scripted import SlotsHarness
 
 
 class Hand:
-    """A loop whose timers a test rings by hand."""
+    """A fake event loop whose timers the test fires manually."""
 
     def __init__(self) -> None:
         self.timers: list[Any] = []
@@ -77,7 +77,7 @@ def test_the_timer_rearms_after_firing_with_nothing_due(now: list[float]) -> Non
     deadline_timer.set(110.0)
     del running["gone"]
     running["next"] = attempt(139.0, told)
-    deadline_timer.set(139.0)  # later than it rings: left as it is
+    deadline_timer.set(139.0)  # later than the armed timer, which stays unchanged
     assert len(loop.timers) == 1
     now[0] = 110.0
     loop.armed[0].ring()

@@ -54,7 +54,7 @@ The tables: HOME/newsroom.db
 
 @pytest.fixture(scope="module")
 def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
-    """One performance with a few articles: its directory, and what it printed."""
+    """Run the demo once with a few articles, and return its directory and its output."""
     folder = tmp_path_factory.mktemp("demo")
     for name, text in SOURCE.items():
         (folder / "in" / name).parent.mkdir(parents=True, exist_ok=True)
@@ -116,7 +116,7 @@ TAMPERED = {
 
 @pytest.fixture
 def proven(played: tuple[Path, str], tmp_path: Path) -> Callable[[str], dict[str, bool]]:
-    """`proven(sql)`: what is proven of the performance's tables after this statement."""
+    """`proven(sql)` runs the statement on a copy of the demo's tables, and returns which of the demo's claims hold."""
     home = tmp_path / "copy"
     shutil.copytree(played[0], home)
 

@@ -1,4 +1,4 @@
-"""Every code block of README.md and docs/ runs; the markers that a page may use are in support/pages.py."""
+"""Every code block of README.md and docs/ runs. support/pages.py lists the markers that a page may use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FIRST_READ = {ROOT / "README.md", CHAPTERS[0]}
 
 
 def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
-    """The page in a process of its own, so that its applications and threads end with it."""
+    """Run the page in a subprocess, so that its apps and threads end with it."""
     return run_python("-m", "support.pages", page, folder=folder, timeout=280)
 
 

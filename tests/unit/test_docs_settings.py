@@ -17,7 +17,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference/settings.md"
 
 
 def rows() -> dict[str, str]:
-    """The table's rows by the settings that they are about; names of the user's own as `*`."""
+    """Return the table's rows by setting. Placeholders for user-defined names become `*`."""
     found: dict[str, str] = {}
     for line in PAGE.read_text(encoding="utf-8").splitlines():
         if line.startswith("| `"):

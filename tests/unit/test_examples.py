@@ -1,4 +1,4 @@
-"""The programs in examples/ run as their first lines say, on every database, and their own tests pass."""
+"""The programs in examples/ run as documented on every database, and their own tests pass."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> N
             assert words in output, output + errors
     assert re.search(r"The first request is job (\d+), and the second is job \1\.", ended["digests"][0])
     assert len(re.findall(r"receipt for order:(\d+):paid", ended["outbox"][0])) == 2
-    for account in (1, 2):  # one at a time: each is done before the next one begins
+    for account in (1, 2):  # each job of an account ends before the next begins
         steps = re.findall(rf"account-{account}: .+? (begins|is done)", ended["transcoding"][0])
         assert steps == ["begins", "is done"] * 3
 

@@ -1,4 +1,4 @@
-"""The fingerprint of a schema: what it depends on, and what it does not."""
+"""Which changes to a schema change its fingerprint, and which don't."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ class Colour(enum.Enum):
 
 
 class Shade(enum.StrEnum):
-    """The same members, in another order and of another class."""
+    """The same members, in another order and with another base class."""
 
     BLUE = "blue"
     RED = "red"
-    AZURE = "blue"  # an alias is no member
+    AZURE = "blue"  # aliases don't count as members
 
 
 class MoreColour(enum.Enum):
@@ -69,7 +69,7 @@ class Leaf:
 
 @dataclass
 class Renamed:
-    """With a text, a default and a method."""
+    """The same fields, plus a docstring, a default and a method."""
 
     n: int = 5
 
@@ -98,7 +98,7 @@ class Box(Generic[T]):
 
 
 def of(*annotations: Any) -> str:
-    """The fingerprint of a record with these fields."""
+    """Return the fingerprint of a dataclass with fields of these types."""
     fields = [(f"f{n}", annotation) for n, annotation in enumerate(annotations)]
     return wire_type(make_dataclass("Holder", fields), where="job t").fingerprint
 
@@ -230,7 +230,7 @@ class Frozen:
 
 
 def test_known_fingerprints_stay() -> None:  # contract: W4
-    """A change here makes every stored record of these schemas unknown: it needs a reason, and a release note."""
+    """Changing these makes all stored jobs with such schemas unknown. That needs a good reason and a release note."""
     assert of_type(Leaf) == "0f1d3891426a1e34c4c86497ecfc32e71a88cb8f2f5b082361a2bb3dff8ae2f2"
     assert of_type(AsDataclass) == "56692d85079a371e71a0e5cc2becb1286e2c046a9186b75c1414f501c9a67228"
     assert of_type(Node) == "9c0a532f2a954beccdbfd3b4704b6d973fcc62a197b58ffd8e7f38deae478051"

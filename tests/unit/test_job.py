@@ -63,7 +63,7 @@ POLICY: dict[str, Any] = {"max_attempts": 5, "timeout": 30}
 
 
 class Host:
-    """An application that only notes what it is asked to write."""
+    """A fake app that only records what it is asked to write."""
 
     settings = Settings.load({"job": {"payload_max": 1000}})
 
@@ -105,7 +105,7 @@ def publish(jobs: JobGroup, host: Host) -> Job[Publish, Any]:
 
 
 def declared(text: str, **options: Any) -> Job[Any, Any]:
-    """The job of the function `handler` in a module of this text."""
+    """Execute `text` as a module, and declare its function `handler` as a job."""
     names = {"__name__": "newsroom.job", "Publish": Publish, "OldPublish": OldPublish, "Note": Note, "Context": Context}
     names |= {"Any": Any, "Retry": Retry, "Dead": Dead, "functools": functools}
     exec(text, names)

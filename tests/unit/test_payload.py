@@ -45,7 +45,7 @@ class Word(enum.StrEnum):
 
 
 class Shout(str):
-    """A str with extras that is equal to its text."""
+    """A subclass of str that compares equal to the plain string."""
 
     __slots__ = ()
 
@@ -116,7 +116,7 @@ def test_values_round_trip_with_their_type(annotation: Any, value: Any) -> None:
     result = carried(annotation, value)
     assert result == value
     assert type(result) is type(value)
-    assert repr(result) == repr(value)  # Decimal's exponent, -0.0
+    assert repr(result) == repr(value)  # also compares Decimal's exponent and the sign of zero
 
 
 def test_minus_zero_keeps_its_sign() -> None:  # contract: W3
@@ -312,7 +312,7 @@ def test_a_constructor_that_changes_values_does_not_change_what_was_sent(tp: Any
 
 def test_what_could_not_be_decoded_is_refused_when_encoded() -> None:  # contract: W3, J5, S6
     class Parsed(pydantic.BaseModel):
-        items: pydantic.Json[list[int]]  # takes a text, and holds a list
+        items: pydantic.Json[list[int]]  # accepts a JSON string, and stores a list
 
     changed = Model(no=77171)
     changed.__dict__["number"] = -77171
@@ -351,7 +351,7 @@ class Box(Generic[T]):
 
 @dataclass
 class Named(Box[int], Generic[T]):
-    """T here is another one than Box's."""
+    """A subclass whose T is independent of Box's T."""
 
     name: T | None = None
 
@@ -410,7 +410,7 @@ def test_recursive_types_work() -> None:  # contract: W1
 
 def test_nesting_has_a_limit_that_both_directions_share() -> None:  # contract: W2, W5
     wire = wire_type(Node, where="job t")
-    deepest = chain(NESTING_LIMIT - 2)  # records, and within the last one an empty dict
+    deepest = chain(NESTING_LIMIT - 2)  # nested records, with an empty dict in the last
     text = wire.encode(deepest)
     assert wire.encode(wire.decode(text)) == text
     with pytest.raises(EncodeError, match="levels deep"):
@@ -420,7 +420,7 @@ def test_nesting_has_a_limit_that_both_directions_share() -> None:  # contract: 
 
 
 def test_what_is_encoded_near_the_limit_is_decoded_deep_in_a_stack() -> None:  # contract: W3, W5
-    """The containers between two records count as well: 100 records with two each would take 900 frames."""
+    """Containers count as levels too. Otherwise, 100 records with two containers each would need 900 frames."""
     wire = wire_type(Node, where="job t")
     node = Node(0)
     for n in range((NESTING_LIMIT - 2) // 3):

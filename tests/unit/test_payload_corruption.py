@@ -96,7 +96,7 @@ def refusal(payload: Any) -> str:
 
 def test_the_intact_payload_decodes() -> None:  # contract: W3
     assert WIRE.decode(TEXT) == VALUE
-    assert WIRE.decode(json.dumps(FIELDS, indent=1)) == VALUE  # as a person would leave it
+    assert WIRE.decode(json.dumps(FIELDS, indent=1)) == VALUE  # reformatted, as after a manual edit
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Ids of models, and secrets."""
+"""Model ids and secrets in payloads."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class Model:
 
 
 class Kind(NamedTuple):
-    """An annotation, and what it may hold."""
+    """An annotation, and a strategy for its values."""
 
     annotation: Any
     values: st.SearchStrategy[Any]
@@ -57,7 +57,7 @@ def _zones(resolution: timedelta) -> st.SearchStrategy[Any]:
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=8).map(lambda text: SECRET + text)
 INT = st.integers(-(2**63), 2**63 - 1)
 ZONES = _zones(timedelta(minutes=1)) | _zones(timedelta(seconds=1))
-# A year from the ends, so that every offset can be taken off.
+# Stay a year away from datetime's limits, so that converting to UTC can't overflow.
 MOMENTS = st.datetimes(datetime(2, 1, 1), datetime(9998, 12, 31), timezones=ZONES)  # noqa: DTZ001 - zones are drawn
 SCALARS = [
     Kind(bool, st.booleans()),
@@ -103,7 +103,7 @@ MAKERS: list[Callable[[dict[str, Any]], Any]] = [_as_dataclass, _as_struct, _as_
 
 
 def _instance(cls: Any, values: dict[str, Any]) -> Any:
-    if hasattr(cls, "model_construct"):  # what pydantic makes of values is not the point
+    if hasattr(cls, "model_construct"):  # skip pydantic's validation, which isn't under test
         return cls.model_construct(**values)
     return cls(**values)
 
@@ -136,7 +136,7 @@ RECORDS = st.builds(_record, st.sampled_from(MAKERS[:-1]), st.lists(KINDS, min_s
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal, of one type, all the way down."""
+    """Return whether the values are equal and of the same type, recursively."""
     if type(one) is not type(other):
         return False
     if isinstance(one, (list, tuple)):
@@ -162,7 +162,7 @@ def test_any_value_of_any_schema_round_trips(data: st.DataObject) -> None:  # co
         text = wire.encode(value)
         assert same(wire.decode(text), value)
         assert wire.encode(wire.decode(text.encode())) == text
-        spaced = json.dumps(json.loads(text), indent=1, ensure_ascii=True)  # written in another way, the same
+        spaced = json.dumps(json.loads(text), indent=1, ensure_ascii=True)  # the same JSON, formatted differently
         assert same(wire.decode(spaced), value)
 
 

@@ -82,7 +82,7 @@ class MyStr(str):
 
 
 def declare(annotation: Any) -> str:
-    """The refusal of `Publish.author.x: annotation`."""
+    """Declare `Publish.author.x: annotation`, and return the error message."""
     author = dataclasses.make_dataclass("Author", [("x", annotation)])
     publish = dataclasses.make_dataclass("Publish", [("n", int), ("author", author | None)])
     with pytest.raises(err.DeclarationError) as caught:
@@ -260,7 +260,7 @@ def test_refused_records(tp: Any, path: str, rule: str) -> None:  # contract: J3
 
 
 class Odd(int):
-    """Not equal to its own number."""
+    """An int that doesn't equal its own value."""
 
     def __eq__(self, other: object) -> bool:
         return False
@@ -269,7 +269,7 @@ class Odd(int):
 
 
 class OddStr(str):
-    """Equal to its text, and hashed apart from it."""
+    """A str that equals the plain string, but has a different hash."""
 
     __slots__ = ()
     __eq__ = str.__eq__

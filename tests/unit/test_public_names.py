@@ -1,4 +1,4 @@
-"""The package's names: imported when asked for, and the same for a program as for a type checker."""
+"""The package's public names are imported lazily, and are the same at runtime as for a type checker."""
 
 from __future__ import annotations
 

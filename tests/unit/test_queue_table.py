@@ -109,7 +109,7 @@ def test_a_key_names_columns_that_may_play_roles_too() -> None:
 
 
 def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
-    """Modules import each other in some order, and SQLAlchemy never forgives a mapper that was asked too early."""
+    """A related class may be imported later, and a mapper that SQLAlchemy configures too early stays broken."""
 
     # contract: Q1
     class Early(DeclarativeBase):
@@ -135,7 +135,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet() -> None:
 
 
 class Epoch(TypeDecorator[datetime]):
-    """Instants as numbers: a type of the user's own."""
+    """A user's type that stores timestamps as integers."""
 
     impl = Integer
     cache_ok = True
@@ -154,7 +154,7 @@ def test_custom_column_types_are_trusted() -> None:
         [Column("no", Integer, primary_key=True), Column("id", Integer, unique=True)],
         [Column("no", Integer, primary_key=True), Column("id", Integer), UniqueConstraint("id")],
         [Column("no", Integer, primary_key=True), Column("id", Integer), Index("one", "id", unique=True)],
-        [Column("no", Integer), Column("id", Integer)],  # described in passing, says nothing of keys
+        [Column("no", Integer), Column("id", Integer)],  # a partial declaration without any keys
     ],
 )
 def test_an_id_column_must_be_unique_in_the_declared_table(columns: list[Any]) -> None:

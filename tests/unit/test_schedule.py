@@ -1,4 +1,4 @@
-"""A job's schedule: what may be declared (T1, T3, T6, J1, J5), and what a pass plans (T5, T6)."""
+"""Valid declarations of a schedule (T1, T3, T6, J1, J5), and what a scheduler pass plans (T5, T6)."""
 
 from __future__ import annotations
 

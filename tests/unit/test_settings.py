@@ -1,4 +1,4 @@
-# What is refused is tried, and JSON has no types.
+# These tests pass invalid arguments on purpose, and JSON values are untyped.
 # pyright: reportArgumentType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ TOUR: dict[str, Any] = {
 
 
 def nested(path: str, value: object) -> dict[str, Any]:
-    """The settings that have `value` at `path`."""
+    """Return nested settings that have `value` at the dotted `path`."""
     for key in reversed(path.split(".")):
         value = {key: value}
     assert isinstance(value, dict)

@@ -17,7 +17,7 @@ class Loop:
 
 
 class Left(Exception):
-    """The process would have ended."""
+    """Raised where the process would have exited."""
 
 
 @pytest.fixture

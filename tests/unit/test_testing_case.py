@@ -21,7 +21,7 @@ from rowlock.testing import TestApp
 
 @pytest.fixture
 def temporary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where cases make their files."""
+    """The directory in which a TestApp creates its files."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -35,7 +35,7 @@ ran: contextvars.ContextVar[str] = contextvars.ContextVar("ran", default="")
 
 
 def chain(app: App, name: str = "chain") -> Job[None, Any]:
-    """A job that enqueues itself once more."""
+    """Declare a job that enqueues itself once more."""
 
     @app.job(max_attempts=1, timeout=30, name=name)
     async def link(ctx: Context) -> None:
@@ -360,7 +360,7 @@ def test_a_drain_says_which_driver_is_missing(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setitem(sys.modules, "aiosqlite", None)
     with TestApp(app) as t:
-        assert t.drain() == 0  # a case that does not run it needs none
+        assert t.drain() == 0  # the driver is needed only when the job runs
         looped.enqueue()
         with pytest.raises(MissingDriver, match="sqlite-async"):
             t.drain()

@@ -1,4 +1,4 @@
-"""The plugin, in a pytest of its own as a user starts it."""
+"""The pytest plugin, run in a separate pytest process as a user would run it."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable", defau
 
 
 class Work:
-    """Waits on its thread until it may go on."""
+    """A callable that blocks its thread until the test releases it."""
 
     def __init__(self) -> None:
         self.go_on = threading.Event()
@@ -110,7 +110,7 @@ def test_an_outage_logs_one_line_at_its_start_and_one_at_its_end(caplog: pytest.
             settle.failed(OSError("secret"))
         assert len(caplog.records) == 1
         assert health.loops()[1]["claim"]["error"] == "database 'default' can not be reached"
-        keep.record_idle()  # it lives, and asked nothing: that says nothing of the database
+        keep.record_idle()  # an idle loop sends no query, so it can't end the outage
         settle.record_idle()
         assert len(caplog.records) == 1
         claim.worked()
@@ -348,7 +348,7 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
         assert len(db.called("announce")) == 3, unknown_ms
         [(versions,), *_] = db.called("announce")
         assert [version.job for version in versions] == ["elsewhere"]
-        assert len(db.called("runnable_blocked")) == 1  # listed at the start (O3)
+        assert len(db.called("runnable_blocked")) == 1  # blocked jobs are checked only at startup (O3)
 
 
 def test_an_earlier_suspend_does_not_age_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:  # contract: Y16

@@ -14,7 +14,7 @@ from rowlock.worker.claim.sqlite_writer import MAX_SKIP_S, WriterClaimer, Writer
 
 
 class Hand:
-    """A loop whose timer a test rings by hand."""
+    """A fake event loop whose timers the test fires manually."""
 
     def __init__(self) -> None:
         self.timers: list[tuple[float, Callable[[], None]]] = []
@@ -28,7 +28,7 @@ def test_the_write_lock_is_free_between_two_handlers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, took_s: float, gap_s: float
 ) -> None:
     # contract: L8
-    """As long as the handler had it, and not longer than a tenth of a second; nobody takes the place meanwhile."""
+    """The pause lasts as long as the handler held the lock, at most 0.1 s. Nobody can take the slot meanwhile."""
     now, woken, loop = [100.0], list[str](), Hand()
     monkeypatch.setattr("rowlock.worker.claim.sqlite_writer.monotonic", lambda: now[0])
     here, elsewhere, source = FileLock(tmp_path / "place"), FileLock(tmp_path / "place"), object()

@@ -1,4 +1,4 @@
-"""What a type checker refuses of the test kit: an error on each marked line, and on no other. Not run, only read."""
+"""Wrong uses of the test kit. A type checker must report exactly the marked lines. This file is never run."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ def ping() -> None: ...
 
 pong = app.declare("pong", signature=takes_publish, max_attempts=1, timeout=1)
 
-# Each shape of a handler gives its own type of job.
+# The job's type follows the handler's signature.
 assert_type(cleanup, Job[[], Callable[[], None]])
 assert_type(remote, Job[[Render], None])
 assert_type(remote_clock, Job[[], None])
@@ -206,7 +206,7 @@ async def enqueues_async(
 
 
 async def handlers(ctx: Context) -> None:
-    """The plain function, for unit tests."""
+    """`handler` is the undecorated function, for unit tests."""
     assert_type(await publish.handler(ctx, Publish(1)), None)
     assert_type(cleanup.handler(), None)
     assert_type(render.handler(ctx, Render(page=1)), Dead | None)
@@ -228,7 +228,7 @@ def report(exc: BaseException, ctx: Context) -> None: ...
 
 
 async def cancels(session: Session, asession: AsyncSession) -> None:
-    """One answers the state that it left, many how many they were."""
+    """Cancelling one job returns its state, and cancelling many returns counts."""
     assert_type(app.jobs.cancel(1, by="ann", connection=session), State)
     assert_type(app.jobs.cancel(job="publish", older_than=timedelta(days=1), limit=5, dry_run=True), BulkResult)
     assert_type(await app.jobs.acancel(1, connection=asession), State)
@@ -371,7 +371,7 @@ async def alarm() -> NoReturn:
 
 
 async def subscriptions(ctx: Context, listed: JobGroup) -> None:
-    """The plain functions keep their types, and the names of their parameters."""
+    """Subscribed handlers keep their types and their parameters' names."""
     assert_type(await welcome.handler(input=Publish(1), ctx=ctx), Retry | None)
     assert_type(await many.handler([Render(page=1)], ctx), list[Ack | Retry | Drop])
     assert_type(quiet.handler(messages=[]), None)

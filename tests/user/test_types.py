@@ -1,4 +1,4 @@
-"""The types as a user meets them: pyright in strict mode over `good_*.py` and `bad_*.py` beside this file.
+"""Rowlock's types as users see them. Pyright checks `good_*.py` and `bad_*.py` in strict mode.
 
 A bad file has errors on exactly the lines that end in `# error`.
 """
@@ -31,14 +31,14 @@ Report = dict[str, dict[int, list[str]]]
 
 @pytest.fixture(scope="module")
 def reported(tmp_path_factory: pytest.TempPathFactory) -> Report:
-    """What pyright says, by file and line: one run over all files, as its start is what costs."""
+    """Return pyright's errors by file and line. One run checks all files, because pyright starts slowly."""
     project = tmp_path_factory.mktemp("project")
     for path in GOOD + BAD:
         shutil.copy(path, project)
     options: dict[str, Any] = {
         "typeCheckingMode": "strict",
         "pythonVersion": "3.11",
-        # A user who drops a coroutine, or writes an expression for nothing, is told so.
+        # A missing `await` must be reported.
         "reportUnusedCoroutine": "error",
         # The examples declare jobs in their own classes and functions and never use them.
         "reportUnusedFunction": "none",
@@ -96,7 +96,7 @@ def test_the_types_are_shipped() -> None:
 
 
 def section(name: str) -> list[str]:
-    """The marked lines of `bad_jobs.py` under a heading, but for those within its coroutine."""
+    """Return the marked lines under a heading of `bad_jobs.py`, except for those inside its coroutine."""
     lines = (HERE / "bad_jobs.py").read_text(encoding="utf-8").partition(f"# --- {name} -")[2].partition("\n# --- ")[0]
     marked = [line for line in lines.splitlines() if line.endswith("# error") and not line.startswith(" ")]
     return [line.removesuffix("# error").strip() for line in marked]
