@@ -146,7 +146,7 @@ def test_an_invalid_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:
 
 def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
     for action in Action:
-        table.db.run(audit.note, action, count=2, detail={"queue": "a", "for": timedelta(seconds=90)}, by="me")
+        table.db.run(audit.write_entry, action, count=2, detail={"queue": "a", "for": timedelta(seconds=90)}, by="me")
     found = table.db.run(audit.list_).items
     assert [(each.action, each.count, each.detail) for each in reversed(found)] == [
         (word, 2, {"queue": "a", "for": 90.0})

@@ -24,7 +24,7 @@ from rowlock.features.schedules.declarations import declared_schedules
 from rowlock.model.payload.fingerprint import fingerprint
 from rowlock.store import history, schema, workers
 from rowlock.store.utc_datetime import Instant
-from rowlock.worker.monitoring.outage import Pauses
+from rowlock.worker.monitoring.outage import OutageBackoff
 from support.cli import commands
 from support.crawler import crawl, routes
 from support.databases import Database
@@ -460,7 +460,7 @@ def test_a_tenants_crashing_loop_does_not_end_the_worker(  # contract: H1
         return 1 / 0 if self.db.tenant else await work(self)
 
     monkeypatch.setattr(BatchFinalizer, "work", crash_for_tenant)
-    monkeypatch.setattr(Pauses, "next", lambda _: 0.01)
+    monkeypatch.setattr(OutageBackoff, "next", lambda _: 0.01)
     with app.worker_thread():
         wait_until(lambda: app.health()["loops"]["batches@default.acme"]["failures"] > 6)
         ping.enqueue()

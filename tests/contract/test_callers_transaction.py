@@ -21,7 +21,7 @@ from rowlock.features.schedules.sql import id_of
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.store.connections import operation
-from rowlock.store.connections.operation import DbCall, On, Operation
+from rowlock.store.connections.operation import DbCall, Operation, RunOn
 from rowlock.testing import TestApp
 from support.drivers import done
 
@@ -369,7 +369,7 @@ async def test_a_conflict_is_retried_only_in_rowlocks_own_transaction(
     conflict = sa.exc.OperationalError("INSERT", {}, Mock(sqlite_errorname="SQLITE_BUSY_SNAPSHOT"))
     db, run = app.databases["default"], operation.arun if is_async else operation.run
 
-    def conflicting_once(on: On) -> Operation[str]:
+    def conflicting_once(on: RunOn) -> Operation[str]:
         return (yield DbCall(Mock(side_effect=[conflict, "written"]), on))
 
     async with AsyncExitStack() as stack:
@@ -377,8 +377,8 @@ async def test_a_conflict_is_retried_only_in_rowlocks_own_transaction(
             conn = await stack.enter_async_context((await stack.enter_async_context(async_engine())).connect())
         else:
             conn = stack.enter_context(engine.connect())
-        assert await done(run(db, conflicting_once(On.CALLER))) == "written"
-        assert await done(run(db, conflicting_once(On.OWN), conn)) == "written"
+        assert await done(run(db, conflicting_once(RunOn.CALLER))) == "written"
+        assert await done(run(db, conflicting_once(RunOn.OWN), conn)) == "written"
         with pytest.raises(TransactionConflict):
-            await done(run(db, conflicting_once(On.CALLER), conn))
+            await done(run(db, conflicting_once(RunOn.CALLER), conn))
     await app.aclose()

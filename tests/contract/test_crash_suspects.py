@@ -15,7 +15,7 @@ from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.rescue import rescue
 from rowlock.worker.claim.claimers import JobClaimer
-from rowlock.worker.claim.producer import Producer
+from rowlock.worker.claim.fetcher import Fetcher
 from rowlock.worker.registry import JobRegistry
 from support.databases import Database
 from support.live import Live
@@ -113,7 +113,7 @@ async def test_a_busy_queue_does_not_delay_the_suspects_of_another(live: Live, m
         await asyncio.sleep(0)
         return []
 
-    async def claim_without_a_pause(self: Producer) -> float:
+    async def claim_without_a_pause(self: Fetcher) -> float:
         if self.slots.queue == "mail":
             await claiming.wait()
             return await work(self)
@@ -122,11 +122,11 @@ async def test_a_busy_queue_does_not_delay_the_suspects_of_another(live: Live, m
             await self.claimer.take(self._jobs, 1)  # type: ignore[attr-defined]
         return 60
 
-    work = Producer.work
+    work = Fetcher.work
     job.enqueue("suspect")
     crash(live, "mail")
     monkeypatch.setattr(JobClaimer, "_send", always_claiming)
-    monkeypatch.setattr(Producer, "work", claim_without_a_pause)
+    monkeypatch.setattr(Fetcher, "work", claim_without_a_pause)
     async with live.worker():
         await handler.has_started("suspect")
         handler.release("suspect")

@@ -662,6 +662,6 @@ def test_a_failure_group_stays_if_its_newest_job_is_deleted_meanwhile(
         shop.jobs.purge(newest)
         return listed(*arguments)
 
-    listed, (_, newest) = failures.listed, letters(shop, table, 2)
-    monkeypatch.setattr(failures, "listed", delete_first)
+    listed, (_, newest) = failures.get_many, letters(shop, table, 2)
+    monkeypatch.setattr(failures, "get_many", delete_first)
     assert [group.count for group in shop.jobs.failures()] == [2]

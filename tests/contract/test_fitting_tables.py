@@ -20,7 +20,7 @@ from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import meta, sequences
 from rowlock.store.migrations.migration import AddColumn, Migration
 from rowlock.store.types import Peek
-from rowlock.worker.claim.producer import Producer
+from rowlock.worker.claim.fetcher import Fetcher
 from rowlock.worker.process import serve, startup
 from support.databases import Database
 from support.ids import FIRST_JOB_ID
@@ -50,7 +50,7 @@ def settings(database: Database, **entry: Any) -> dict[str, Any]:
 
 async def start(app: App) -> None:
     try:
-        await startup.prepare(app, worker := startup.planned(app))
+        await startup.prepare(app, worker := startup.build_worker(app))
         await worker.stop(0)
     finally:
         await app.aclose()
@@ -251,15 +251,15 @@ def test_a_poll_that_overlaps_a_breaking_migration_leads_to_no_claim(
     shop = Shop(app := app_factory(settings=settings(database)))
     reasons: list[str] = []
     polling: list[asyncio.Task[Any] | None] = []
-    poll = Producer._poll
+    poll = Fetcher._poll
 
-    async def slow_poll(producer: Producer) -> Peek:
+    async def slow_poll(fetcher: Fetcher) -> Peek:
         polling.append(asyncio.current_task())
         await wait_until_async(lambda: reasons)
-        return await poll(producer)
+        return await poll(fetcher)
 
-    monkeypatch.setattr(Producer, "_must_poll", lambda _: True)
-    monkeypatch.setattr(Producer, "_poll", slow_poll)
+    monkeypatch.setattr(Fetcher, "_must_poll", lambda _: True)
+    monkeypatch.setattr(Fetcher, "_poll", slow_poll)
     monkeypatch.setattr("rowlock.worker.maintenance.heartbeat.PAUSE_S", 0.02)
     # Under Celery, the shutdown begins only when the running tasks have ended.
     monkeypatch.setattr("rowlock.worker.worker.Worker._stuck", lambda _, why: reasons.append(why))

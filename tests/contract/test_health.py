@@ -42,7 +42,7 @@ def make(app_factory: Callable[..., App], database: Database) -> Callable[..., L
 @pytest.fixture
 def quick_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make loops retry at once. Another test covers their backoff."""
-    monkeypatch.setattr(outage.Pauses, "next", lambda _self: 0.005)
+    monkeypatch.setattr(outage.OutageBackoff, "next", lambda _self: 0.005)
 
 
 async def test_health_lists_each_loop_with_heartbeat_and_error(make: Callable[..., Live]) -> None:
@@ -317,7 +317,7 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
 @pytest.mark.usefixtures("impatient")
 async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H1
-    monkeypatch.setattr("rowlock.worker.claim.producer.IDLE_HEARTBEAT_S", 0.05)
+    monkeypatch.setattr("rowlock.worker.claim.fetcher.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.settler.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.monitoring.outage.ServiceHealth.record_idle.__defaults__", (0.05,))
     live, go = make(workers=1), asyncio.Event()

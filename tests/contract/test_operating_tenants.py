@@ -414,7 +414,7 @@ def test_a_telemetry_database_has_each_schemas_audit(cli_of: Callable[[App], Cli
 def test_the_audit_of_some_databases_is_selected_by_whole_names(app: App, engine: sa.Engine) -> None:  # contract: V6
     db, names = app.databases["default"], ["a", "a.b", "a.é_", "a.éx"]
     for name in names:
-        db.run(audit.note, audit.Action.PAUSE, detail={"database": name}, by=name)
+        db.run(audit.write_entry, audit.Action.PAUSE, detail={"database": name}, by=name)
     assert [each.by for each in db.run(audit.list_, databases=["a", "a.é_"]).items] == ["a.é_", "a"]
 
 

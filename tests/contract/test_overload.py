@@ -107,18 +107,18 @@ async def test_no_service_polls_while_the_shared_poll_is_late(proxy: Proxy, engi
     program, proxy.reads_prepared = Program(proxy.url, poll_ms=250), True
     program.subscribe(engine)
     async with program.app.worker():
-        producers, skipped, polls = [program.service(f"claim:{queue}") for queue in QUEUES], set[Any](), list[Any]()
-        for each in producers:
+        fetchers, skipped, polls = [program.service(f"claim:{queue}") for queue in QUEUES], set[Any](), list[Any]()
+        for each in fetchers:
             each.skipped_round = lambda _, each=each: skipped.add(each)
         await wait_until_async(lambda: len(skipped) == len(QUEUES))
         proxy.after(b"probe0")
         await proxy.cut.wait_async()
-        producers = workers(program.app)[0].database_workers[0].producers  # with the queue table's
-        for each in producers:
+        fetchers = workers(program.app)[0].database_workers[0].fetchers  # with the queue table's
+        for each in fetchers:
             each.health.beat.note_wait = Mock()
-        waits = [each.health.beat.note_wait for each in producers]
+        waits = [each.health.beat.note_wait for each in fetchers]
         await wait_until_async(lambda: all(each.called for each in waits))
-        for each in producers:
+        for each in fetchers:
             each.claimer.peek = lambda peek=each.claimer.peek: polls.append(peek) or peek()
         await wait_until_async(lambda: all(each.call_count > 4 for each in waits))
         assert not polls

@@ -15,7 +15,7 @@ from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
 from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
 from rowlock.model.attempts.settlement import Returned
 from rowlock.model.payload.codec import bytes_of
-from rowlock.store.dialects.time_zones import aware
+from rowlock.store.dialects.time_zones import as_utc
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import statements
@@ -128,7 +128,7 @@ async def test_insert_writes_a_row_as_the_handler_reads_it(
     async with async_engine() as other, other.begin() as connection:
         noon = datetime(2020, 1, 1, 12, tzinfo=timezone(timedelta(hours=-5)))
         second = await send.ainsert(Mail("bob", 2), connection=connection, account=8, run_at=noon)
-    assert aware(mail.row(second).run_at) == noon
+    assert as_utc(mail.row(second).run_at) == noon
     row = mail.row(first)
     assert (row.kind, row.status, row.attempt, row.account) == ("letters", "waiting", 1, 7)
     with engine.connect() as connection:

@@ -103,7 +103,7 @@ def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Of
 async def starts(office: Office) -> None:
     """Run a worker's startup checks on the office's database."""
     with override_parts(office.app, {"default": office.db}, office.app.settings):
-        await startup._check_database(office.app, office.db, startup.planned(office.app))
+        await startup._check_database(office.app, office.db, startup.build_worker(office.app))
 
 
 # --- first sight, and each minute once (T3-T5) ------------------------------------------------------------------------

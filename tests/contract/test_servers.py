@@ -15,7 +15,7 @@ from sqlalchemy.exc import OperationalError
 from rowlock import App, Context
 from rowlock.errors import DatabaseUnavailable, UnsupportedDatabase
 from rowlock.store.driver_errors import address_of, unavailable
-from rowlock.worker.monitoring.events import Events, Hooks
+from rowlock.worker.monitoring.events import EventEmitter, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.databases import Database
@@ -153,7 +153,7 @@ def test_a_node_that_is_leaving_its_cluster_has_not_refused_the_login(database: 
 
 
 def test_messages_of_a_silent_server_name_its_host(caplog: pytest.LogCaptureFixture) -> None:  # contract: V2
-    Outage(App("postgresql://db1/shop").databases["default"], Events(Hooks())).begun("claim", TimeoutError())
+    Outage(App("postgresql://db1/shop").databases["default"], EventEmitter(Hooks())).begun("claim", TimeoutError())
     assert "(claim: postgresql://db1/shop: TimeoutError)" in caplog.text
 
 
@@ -164,7 +164,7 @@ def test_conflicts_between_nodes_are_no_outage(app: App, number: int, caplog: py
     db = app.databases["default"]
     with pytest.raises(OperationalError) as conflict:
         db.run(fail_with, number)
-    health = ServiceHealth(Outage(db, Events(Hooks())), Health().beat("claim"))
+    health = ServiceHealth(Outage(db, EventEmitter(Hooks())), Health().beat("claim"))
     for _ in range(10):
         health.failed(conflict.value)
     assert not health.outage.is_recent

@@ -155,7 +155,7 @@ async def test_a_queue_whose_jobs_cant_be_started_backs_off_and_is_unhealthy(
 ) -> None:
     # contract: H1, C3
     live = make()
-    monkeypatch.setattr("rowlock.worker.monitoring.outage.Pauses.next", lambda _: 3_600.0)
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.OutageBackoff.next", lambda _: 3_600.0)
 
     @live.jobs.job(max_attempts=1, timeout=30, name="work")
     async def work() -> None: ...

@@ -60,11 +60,11 @@ async def test_no_poll_reads_the_scheduled_jobs(  # contract: S5
         monkeypatch.setattr(Store, name, recording(getattr(Store, name)))
     async with live.worker():
         [worker] = workers(live.app)[0].database_workers
-        services = [*worker.maintenance, *worker.producers]
+        services = [*worker.maintenance, *worker.fetchers]
         for service in services:
             await service.until_caught_up()
         await worker.has_due_work()
-    jobs = worker.producers[0]._jobs
+    jobs = worker.fetchers[0]._jobs
     calls["search"] = lambda conn: jobs.find_claimed(conn, live.store, [ClaimTicket()])
     calls["versions"] = live.store.dialect.pending_versions
     for probe in filter(None, (service.hibernation_probe() for service in services)):

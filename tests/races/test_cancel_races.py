@@ -190,7 +190,7 @@ def test_the_record_ends_while_the_cancel_is_not_committed(
 
 
 def replay(jobs: JobTable, id_: int) -> None:
-    assert operation.run(jobs.db, bulk.one(Replay(jobs.db, {}), id_)).count == 1
+    assert operation.run(jobs.db, bulk.change_one(Replay(jobs.db, {}), id_)).count == 1
 
 
 @pytest.mark.parametrize("category", ["failed", "rejected"])

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from rowlock import App
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sweeper import Sweeper
-from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.events import EventEmitter
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
@@ -54,7 +54,7 @@ def count(engine: sa.Engine, table: sa.Table) -> int:
 
 def sweep_once(app: App) -> SweepReport:
     """Sweep the default database as a worker does, on its connections and threads, but without pauses."""
-    events = Events(app._hooks)
+    events = EventEmitter(app._hooks)
     db = app.databases["default"]
     sweeper = Sweeper(app, db, ServiceHealth(Outage(db, events), Health().beat("sweeper")), events, paced=False)
 

@@ -22,7 +22,7 @@ from rowlock.features.schedules.resolver import Resolver
 from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.connections.database import Database
 from rowlock.store.types import Clock
-from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.events import EventEmitter
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 
@@ -42,7 +42,7 @@ def scheduled() -> App:
 
 def scheduler(db: Database, app: App) -> Scheduler:
     """Return a scheduler without a worker."""
-    events = Events(app._hooks)
+    events = EventEmitter(app._hooks)
     health = ServiceHealth(Outage(db, events), LoopHeartbeat("scheduler"))
     context: Any = SimpleNamespace(
         app=app,

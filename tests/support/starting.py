@@ -8,7 +8,7 @@ from rowlock.worker.process import startup
 
 async def prepare(app: App, *, wait: bool = False) -> None:
     """Migrate and check everything as a start does, and leave the lifespan again."""
-    worker = startup.planned(app)
+    worker = startup.build_worker(app)
     try:
         await startup.prepare(app, worker, wait=wait)
     finally:

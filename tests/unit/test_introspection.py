@@ -11,7 +11,7 @@ import msgspec
 
 import rowlock
 from rowlock import Id
-from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.class_layouts import layout_of
 from rowlock.model.payload.codec import wire_type
 
@@ -40,7 +40,7 @@ def test_a_class_variable_needs_no_type() -> None:  # contract: J3
 
 
 def test_the_defaults_of_a_struct_are_found_without_its_signature() -> None:  # contract: J3
-    assert layout_of(Line, Line, Place("job", "Line"), None).defaults == {"count", "tags"}
+    assert layout_of(Line, Line, FieldPath("job", "Line"), None).defaults == {"count", "tags"}
 
 
 def test_one_module_reads_annotations() -> None:

@@ -70,11 +70,11 @@ class Titled:
 
 
 def id_schema(annotation: Any) -> Any:
-    from rowlock.model.payload.annotations import Place
+    from rowlock.model.payload.annotations import FieldPath
     from rowlock.model.payload.compiler import Compiler
 
     record = make_dataclass("Holder", [("x", annotation)])
-    schema: Any = Compiler(None).shape(record, Place("job t", "Holder")).schema(())
+    schema: Any = Compiler(None).shape(record, FieldPath("job t", "Holder")).schema(())
     return schema[1]["x"]
 
 

@@ -12,7 +12,7 @@ from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.store.jobs.cancel_requests import CancelledPage
 from rowlock.store.types import MovedJob
 from rowlock.worker.maintenance.rescuer import Rescuer
-from rowlock.worker.monitoring.events import Events, Hooks
+from rowlock.worker.monitoring.events import EventEmitter, Hooks
 
 
 @pytest.mark.parametrize("after_outage", [False, True])
@@ -40,7 +40,7 @@ async def test_a_job_that_died_with_its_worker_is_not_logged_as_requeued(
     rescued += [MovedJob(2, "a", "default", 1, State.PENDING, None)] * requeued
     db = Mock(arun_if_due=AsyncMock(side_effect=[CancelledPage([], None), rescued, []]))
     db.name = "default"
-    rescuer = Rescuer(db, Mock(), Mock(events=Events(Hooks())), shortest_lease_s=4, on_found=Mock())
+    rescuer = Rescuer(db, Mock(), Mock(events=EventEmitter(Hooks())), shortest_lease_s=4, on_found=Mock())
     rescuer.query = lambda statement: statement
 
     await rescuer.work()

@@ -325,7 +325,7 @@ async def test_jobs_whose_settlements_have_to_wait_keep_their_leases(monkeypatch
 
 async def test_a_wait_for_a_lock_that_has_failed_may_have_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: L1"""
-    monkeypatch.setattr("rowlock.worker.settler.Pauses", lambda: Mock(next=lambda: 0))
+    monkeypatch.setattr("rowlock.worker.settler.OutageBackoff", lambda: Mock(next=lambda: 0))
     settle_one = Mock(side_effect=[DatabaseUnavailable("no answer"), SettleResult.SETTLED])
 
     async with settling(settle=all_of(SettleResult.BUSY), settle_one=settle_one) as (harness, settler):

@@ -23,9 +23,9 @@ from rowlock.worker.attempts import stray_tasks
 from rowlock.worker.background_service import supervised
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.monitoring.error_log import describe_error
-from rowlock.worker.monitoring.events import Event, Events, Hooks
+from rowlock.worker.monitoring.events import Event, EventEmitter, Hooks
 from rowlock.worker.monitoring.health import Health
-from rowlock.worker.monitoring.outage import LONGEST_PAUSE_S, Outage, Pauses, ServiceHealth
+from rowlock.worker.monitoring.outage import LONGEST_PAUSE_S, Outage, OutageBackoff, ServiceHealth
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.runtime.threads import Threads
@@ -90,7 +90,7 @@ async def test_a_hung_thread_does_not_keep_the_others_from_ending() -> None:
 
 def test_retry_delays_grow_to_the_cap() -> None:
     """contract: K2"""
-    pauses = Pauses()
+    pauses = OutageBackoff()
     taken = [pauses.next() for _ in range(40)]
     assert taken[0] <= 0.05
     assert all(LONGEST_PAUSE_S * 0.8 <= pause <= LONGEST_PAUSE_S for pause in taken[10:])
@@ -101,7 +101,7 @@ def test_retry_delays_grow_to_the_cap() -> None:
 def test_an_outage_logs_one_line_at_its_start_and_one_at_its_end(caplog: pytest.LogCaptureFixture) -> None:
     """contract: K2"""
     told = list[Any]()
-    health, events = Health(), Events(Hooks(events={"outage": [told.append]}))
+    health, events = Health(), EventEmitter(Hooks(events={"outage": [told.append]}))
     outage = Outage(ScriptedDatabase(), events)  # type: ignore[arg-type]
     claim, settle, keep = (ServiceHealth(outage, health.beat(name)) for name in ("claim", "settle", "keep"))
     with caplog.at_level(logging.WARNING, "rowlock"):
@@ -125,7 +125,7 @@ def test_deadlocks_are_logged_only_after_three_in_a_row(caplog: pytest.LogCaptur
     db = ScriptedDatabase()
     db.dialect.errors.is_conflict = lambda _error: True
     health = Health()
-    guard = ServiceHealth(Outage(db, Events(Hooks())), health.beat("claim"))  # type: ignore[arg-type]
+    guard = ServiceHealth(Outage(db, EventEmitter(Hooks())), health.beat("claim"))  # type: ignore[arg-type]
     deadlock = DBAPIError("UPDATE", {}, Exception("deadlock"))
     for _ in range(2):
         guard.failed(deadlock)
@@ -140,7 +140,7 @@ def test_deadlocks_are_logged_only_after_three_in_a_row(caplog: pytest.LogCaptur
 def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     """contract: K2"""
     owner = Mock()
-    outage = Outage(ScriptedDatabase(), Events(Hooks()), owner=owner)  # type: ignore[arg-type]
+    outage = Outage(ScriptedDatabase(), EventEmitter(Hooks()), owner=owner)  # type: ignore[arg-type]
     health = Health()
     claim, settle = (ServiceHealth(outage, health.beat(name)) for name in ("claim", "settle"))
     claim.failed(OSError())
@@ -152,7 +152,7 @@ def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
 def test_connections_are_replaced_after_an_outage_only_if_the_server_was_read_only() -> None:
     # contract: K2
     db: Any = ScriptedDatabase()
-    outage = Outage(db, Events(Hooks()))
+    outage = Outage(db, EventEmitter(Hooks()))
     for is_read_only in (False, True, False):
         if is_read_only:
             db.connection_health.note_read_only()
@@ -172,7 +172,7 @@ async def test_timeouts_follow_the_time_of_the_latest_answer(monkeypatch: pytest
 
     db.within = within
     monkeypatch.setattr("rowlock.worker.monitoring.outage.monotonic", lambda: sum(elapsed))
-    health = ServiceHealth(Outage(db, Events(Hooks())), Health().beat("claim"))
+    health = ServiceHealth(Outage(db, EventEmitter(Hooks())), Health().beat("claim"))
 
     async def take(seconds: float) -> None:
         elapsed.append(seconds)
@@ -190,7 +190,7 @@ async def test_timeouts_follow_the_time_of_the_latest_answer(monkeypatch: pytest
 
 
 def test_the_timeout_doubles_for_a_slow_server_and_resets() -> None:
-    guard = ServiceHealth(Outage(ScriptedDatabase(), Events(Hooks())), Health().beat("claim"))  # type: ignore[arg-type]
+    guard = ServiceHealth(Outage(ScriptedDatabase(), EventEmitter(Hooks())), Health().beat("claim"))  # type: ignore[arg-type]
     first = guard.timeout_s
     guard.failed(TimeoutError())
     assert guard.timeout_s == 2 * first
@@ -219,7 +219,7 @@ async def test_crashes_over_a_minute_apart_stop_nothing(
     """contract: H1: five within a minute"""
     stuck, ends = list[str](), list[int]()
     monkeypatch.setattr("rowlock.worker.background_service.monotonic", lambda: len(ends) * apart_s)
-    monkeypatch.setattr(Pauses, "next", lambda _self: 0.0)
+    monkeypatch.setattr(OutageBackoff, "next", lambda _self: 0.0)
 
     async def body() -> None:
         if len(ends) < 20:
@@ -253,7 +253,7 @@ def test_a_failing_listener_is_logged_once_and_affects_no_other(caplog: pytest.L
     def fails(event: Event) -> None:
         raise SystemExit(event.id)
 
-    events = Events(Hooks(events={"settled": [fails, told.append]}))
+    events = EventEmitter(Hooks(events={"settled": [fails, told.append]}))
     for n in range(3):
         events.emit(Event("settled", id=n))
     assert len(told) == 3
@@ -335,12 +335,18 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])
     registry = JobRegistry(App("sqlite:///unused.db", include=[jobs]), db)  # type: ignore[arg-type]
-    outage = Outage(db, Events(Hooks()))  # type: ignore[arg-type]
+    outage = Outage(db, EventEmitter(Hooks()))  # type: ignore[arg-type]
     for unknown_ms, pace_s in ((3_600_000, 60.0), (604_800_000, 60.0), (0, 60.0), (30_000, 10.0)):
         db.calls.clear()
         guard = ServiceHealth(outage, Health().beat("announcer"))
         announcer = Announcer(
-            registry, guard, Events(Hooks()), unknown_ms=unknown_ms, poll_s=0.25, on_learned=Mock(), on_limits=Mock()
+            registry,
+            guard,
+            EventEmitter(Hooks()),
+            unknown_ms=unknown_ms,
+            poll_s=0.25,
+            on_learned=Mock(),
+            on_limits=Mock(),
         )
         for passed in (0.0, pace_s * 0.9, pace_s * 0.1, pace_s * 0.5, pace_s * 0.5):
             clock[0] += passed

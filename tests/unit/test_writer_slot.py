@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from rowlock.store.file_lock import FileLock
-from rowlock.worker.claim.sqlite_writer import MAX_SKIP_S, WriterClaimer, WriterSlot
+from rowlock.worker.claim.writer_slot import MAX_SKIP_S, WriterClaimer, WriterSlot
 
 
 class Hand:
@@ -30,7 +30,7 @@ def test_the_write_lock_is_free_between_two_handlers(
     # contract: L8
     """The pause lasts as long as the handler held the lock, at most 0.1 s. Nobody can take the slot meanwhile."""
     now, woken, loop = [100.0], list[str](), Hand()
-    monkeypatch.setattr("rowlock.worker.claim.sqlite_writer.monotonic", lambda: now[0])
+    monkeypatch.setattr("rowlock.worker.claim.writer_slot.monotonic", lambda: now[0])
     here, elsewhere, source = FileLock(tmp_path / "place"), FileLock(tmp_path / "place"), object()
     alone = WriterSlot(here, source, source, on_free=lambda: woken.append("wake"))  # type: ignore[arg-type]
     assert alone.take()
@@ -53,7 +53,7 @@ def test_the_write_lock_is_free_between_two_handlers(
 async def test_an_empty_claim_of_other_jobs_is_not_repeated_during_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: L8
     now = [100.0]
-    monkeypatch.setattr("rowlock.worker.claim.sqlite_writer.monotonic", lambda: now[0])
+    monkeypatch.setattr("rowlock.worker.claim.writer_slot.monotonic", lambda: now[0])
     writer = WriterSlot(Mock(), Mock(), Mock(), on_free=Mock())
     backlog = [Mock(token="token")]
 

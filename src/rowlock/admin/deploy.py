@@ -8,7 +8,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.registry import KnownVersions
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 
 def deployment_problems(app: AppView, db: Database) -> list[str]:

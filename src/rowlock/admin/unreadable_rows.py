@@ -13,7 +13,7 @@ from rowlock.store.admin import audit
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs import capacity, wait_lists
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 MAX_NAMED_ROWS = 10
 _CORE_MODULES = (audit, capacity, history, payload_schemas, wait_lists, workers)

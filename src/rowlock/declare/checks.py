@@ -15,7 +15,7 @@ from rowlock.model.jobs.job import Job
 from rowlock.store.connections.database import Database
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 from rowlock.worker.setup.findings import Finding, handler_problems, not_configured
 from rowlock.worker.setup.lease_length import given_lease, is_strict
 

@@ -8,7 +8,7 @@ from typing import Any
 from rowlock.errors import DeclarationError
 from rowlock.model.jobs.job import Job
 from rowlock.worker.feature import features_of
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 from rowlock.worker.setup.findings import Finding
 
 _ADVICE = {

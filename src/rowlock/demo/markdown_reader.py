@@ -33,20 +33,20 @@ class Story:
 
 def stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
     """Return the stories in these folders and files, and a message for each thing that was left out."""
-    found: list[Story] = []
+    articles: list[Story] = []
     notes: list[str] = []
     taken = {"index"}  # reserved for the front page
     for path in paths:
         for file in _files(path):
-            if len(found) == MAX_ARTICLES:
-                return found, [*notes, f"only the first {MAX_ARTICLES} articles are used"]
+            if len(articles) == MAX_ARTICLES:
+                return articles, [*notes, f"only the first {MAX_ARTICLES} articles are used"]
             if file.stat().st_size > MAX_BYTES:
                 notes.append(f"{file} was left out, because it is larger than 1 MiB")
                 continue
             story = _story(file, path, taken)
             taken.add(story.slug)
-            found.append(story)
-    return found, notes
+            articles.append(story)
+    return articles, notes
 
 
 def _files(path: Path) -> Iterator[Path]:

@@ -94,9 +94,9 @@ def _emptied(home: Path) -> None:
     if home.exists() and not home.is_dir():
         raise DemoError(f"--output {home} is not a directory. Pass a new or empty directory.")
     home.mkdir(parents=True, exist_ok=True)
-    there = {path.name for path in home.iterdir()}
-    if others := sorted(name for name in there if name.removesuffix("-wal").removesuffix("-shm") not in LEFTOVERS):
+    names = {path.name for path in home.iterdir()}
+    if others := sorted(name for name in names if name.removesuffix("-wal").removesuffix("-shm") not in LEFTOVERS):
         raise DemoError(f"--output {home} has other files in it, such as {others[0]}. Pass a new or empty directory.")
-    for name in there:
+    for name in names:
         path = home / name
         shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -84,5 +84,5 @@ def _counters(succeeded: int, failed: int, seconds: float, minutes: int) -> Coun
     """Return the counters of some minutes. Each has these attempts, which run for about `seconds`."""
     runs, waits = ([mean * shop.random.uniform(0.5, 1.5) for _ in range(succeeded + failed)] for mean in (seconds, 0.1))
     totals = [succeeded, failed, len(runs), round(sum(runs) * 1e6), len(waits), round(sum(waits) * 1e3)]
-    bins = [found.count(n) for found in ([*map(bin_of, runs)], [*map(bin_of, waits)]) for n in range(BINS)]
+    bins = [indexes.count(n) for indexes in ([*map(bin_of, runs)], [*map(bin_of, waits)]) for n in range(BINS)]
     return Counters.of(number * minutes for number in totals + bins)

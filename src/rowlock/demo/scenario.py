@@ -59,12 +59,12 @@ class Scenario:
             code = survivor.drain(LONGEST_S)
             self.screen.happened(f"front page written; {survivor.name} drained on SIGTERM, exit code {code}")
             self.screen.heading("What the tables say")
-            found = list(
+            results = list(
                 proofs(self.engine, Facts(self.home / "pages", garbled, victim.name, survivor.name, takeover_s))
             )
-            for proof in found:
+            for proof in results:
                 self.screen.proof(*proof)
-            return code == 0 and all(proof.passed for proof in found)
+            return code == 0 and all(proof.passed for proof in results)
         finally:
             for worker in self.workers:
                 worker.reap()

@@ -11,7 +11,7 @@ from rowlock.errors import NotFinished
 from rowlock.features.results.operations import Results
 from rowlock.model.helpers.durations import Duration
 from rowlock.model.jobs.job import Job
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 
 class Drains(Protocol):

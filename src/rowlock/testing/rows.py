@@ -17,7 +17,7 @@ from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.model.messages.error_text import error_class
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.connections.database import Database
-from rowlock.store.dialects.time_zones import aware
+from rowlock.store.dialects.time_zones import as_utc
 from rowlock.testing.databases import ConnectionDatabase
 
 
@@ -79,7 +79,7 @@ def describe_failed_row(
         queue=context.queue,
         priority=0,
         state=State.DEAD if row is None else State.PENDING,
-        run_at=(None if row is None else aware(row.rl_run_at)) or context.run_at,
+        run_at=(None if row is None else as_utc(row.rl_run_at)) or context.run_at,
         attempt=context.attempt,
         max_attempts=context.max_attempts,
         timeout=subscription.timeout,

@@ -8,7 +8,7 @@ from typing import Any
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sweeper import Sweeper
 from rowlock.testing.app_view import CaseAppView
-from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.events import EventEmitter
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
@@ -19,7 +19,7 @@ LEASE_OWNER = "test case"
 async def sweep(app: CaseAppView) -> SweepReport:
     """Sweep every database until nothing is due."""
     total = SweepReport()
-    events = Events(app._hooks)
+    events = EventEmitter(app._hooks)
     for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), LoopHeartbeat("sweeper"))
         sweeper = Sweeper(app, db, health, events, run_blocking=_run_inline, token=LEASE_OWNER, paced=False)

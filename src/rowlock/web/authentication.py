@@ -20,9 +20,9 @@ from rowlock.model.messages.log import log
 from rowlock.model.settings.url import Password
 from rowlock.store.admin import logins
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.registry import pick
+from rowlock.store.connections.registry import get_database
 from rowlock.web.throttle import MAX_PER_CLIENT, Throttle, address_limits, client_and_peer
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 LOGIN_COOKIE = "rowlock_login"
 DEVICE_COOKIE = "rowlock_device"
@@ -57,7 +57,7 @@ class PasswordGuard:
 
     @property
     def _db(self) -> Database:
-        return pick(self._app.databases, main_database(self._app))
+        return get_database(self._app.databases, main_database(self._app))
 
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""

@@ -10,7 +10,7 @@ from rowlock.admin.status import Status, status
 from rowlock.model.admin.problems import MAX_WAIT
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.row_format import MAX_CHECKED
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 REFRESH_AFTER_S = 10
 MAX_AGE_S = 60

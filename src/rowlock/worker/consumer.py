@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rowlock.store.connections.database import Database
 from rowlock.worker.feature import Feature
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 if TYPE_CHECKING:
     from rowlock.worker.background_service import Service
+    from rowlock.worker.claim.fetcher import Fetcher
     from rowlock.worker.claim.handler_connections import HandlerConnections
-    from rowlock.worker.claim.producer import Producer
     from rowlock.worker.lease_renewer import RenewalService
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.state.resources import WorkerResources
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class ConsumerServices(NamedTuple):
     """A consumer's background services. The worker starts and stops them."""
 
-    producers: Sequence[Producer]
+    fetchers: Sequence[Fetcher]
     maintenance: Sequence[Service]
     """The services that are cancelled when the shutdown begins."""
     renewal: Sequence[RenewalService]
@@ -73,7 +73,7 @@ class Consumer(Protocol):
     ) -> ConsumerServices:
         """Create the consumer's services with the given concurrency.
 
-        `health` registers a service in `app.health()`. `has_tried_heartbeat` is for the producers.
+        `health` registers a service in `app.health()`. `has_tried_heartbeat` is for the fetchers.
         """
         ...
 

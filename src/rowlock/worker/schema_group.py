@@ -16,7 +16,7 @@ from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.maintenance.listener import Wake
 from rowlock.worker.registry import JobRegistry
 from rowlock.worker.runtime.query_limiter import Preparation, QueryLimiter, QueryLimits
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 from rowlock.worker.state.resources import WorkerResources
 
 

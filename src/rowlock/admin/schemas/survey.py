@@ -20,10 +20,10 @@ from rowlock.admin.schemas.sums import (
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
-from rowlock.store.admin.records import listed
+from rowlock.store.admin.records import get_many
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import in_snapshot
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 
 class Sums(NamedTuple):
@@ -57,7 +57,7 @@ def survey_all(
     for group in groups:
         group.sort(key=lambda pair: pair[1].last.timestamp() if pair[1].last else 0, reverse=True)
         newest_ids.setdefault(group[0][0], []).append(group[0][1].latest_id)
-    loaded = scope.each(lambda name: scope.databases[name].run(listed, newest_ids[name]), newest_ids)
+    loaded = scope.each(lambda name: scope.databases[name].run(get_many, newest_ids[name]), newest_ids)
     records = {(name, record.id): record for name, jobs in loaded.items() for record in jobs}
     queues = sum_queues({name: queues for name, (queues, _) in by_schema.items()})
     keys = [(group[0][0], group[0][1].latest_id) for group in groups]

@@ -13,7 +13,7 @@ from rowlock.features.batches.sql import NOT_ENDED
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import pluralize
-from rowlock.store.admin.counts import table_of
+from rowlock.store.admin.counts import jobs_in_state_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types import as_str, one_of
@@ -32,7 +32,7 @@ SELECT id, job, waits_for_id, created_at FROM rowlock_batch {db.dialect.force_in
     if not fetch(conn, text(f"{oldest} LIMIT 1")):
         return
     blocked = f"""
-SELECT b.id, b.job FROM (SELECT id FROM {table_of(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) j
+SELECT b.id, b.job FROM (SELECT id FROM {jobs_in_state_sql(db, State.BLOCKED)} LIMIT {MAX_CHECKED}) j
   JOIN rowlock_batch_job m ON m.job_id = j.id JOIN rowlock_batch b ON b.id = m.batch_id
  WHERE b.ended_at IS NULL AND b.parent_id IS NULL GROUP BY b.id, b.job ORDER BY b.id"""
     if batches := fetch(conn, text(blocked)):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from rowlock.features.queue_tables.handler import RowRegistry
+from rowlock.features.queue_tables.lock_sessions.claimer import LockClaimer
 from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
 from rowlock.features.queue_tables.lock_sessions.monitor import Monitored
-from rowlock.features.queue_tables.lock_sessions.producer import LockClaimer
 from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
 from rowlock.features.queue_tables.lock_sessions.waiters import RowWaiters
 from rowlock.features.queue_tables.model.claim_forms import Lease, RowLock
@@ -25,10 +25,10 @@ from rowlock.store.types import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.claim.claimers import LeaseClaimer
+from rowlock.worker.claim.fetcher import Claimer, Fetcher
 from rowlock.worker.claim.handler_connections import HandlerConnections, PooledTransactions
-from rowlock.worker.claim.producer import Claimer, Producer
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.claim.sqlite_writer import WriterClaimer
+from rowlock.worker.claim.writer_slot import WriterClaimer
 from rowlock.worker.lease_renewer import LeaseRenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.settler import Settler
@@ -86,7 +86,7 @@ class SubscriptionWorker:
             self.slots, claimer, fail_exhausted = self._build_for_any_connection(
                 ProcessLockedRows(queue, keys.part(self.held)), size
             )
-        self.producer = Producer(
+        self.fetcher = Fetcher(
             self.slots,
             claimer,
             self._claim_health,
@@ -120,7 +120,7 @@ class SubscriptionWorker:
         return slots, claimer if writer is None else WriterClaimer(slots, claimer, writer), fail_exhausted
 
     def _claim_now(self) -> None:
-        self.producer.claim_now()
+        self.fetcher.claim_now()
 
     def _build_for_lock_sessions(
         self, source: RowLockedRows | AdvisoryLockedRows, size: int
@@ -148,7 +148,7 @@ class SubscriptionWorker:
         return slots, claimer, claimer.fail_exhausted
 
     def _on_written(self) -> None:
-        self.producer.on_capacity()
+        self.fetcher.on_capacity()
 
     def _new_request(self) -> ClaimRequest:
         return self._queue.claim_request(self.held)

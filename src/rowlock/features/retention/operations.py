@@ -10,7 +10,7 @@ from rowlock.features.retention.tables import SweptTable
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick_all
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 
 class RetentionView:

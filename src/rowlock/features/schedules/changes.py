@@ -117,7 +117,7 @@ def delete(conn: Connection, db: Database, name: str, by: str | None) -> bool:
         raise declared_error(name)
     sql.delete(conn, name, declared=False)
     if row is not None:
-        audit.note(conn, db, audit.Action.DELETE, detail={"schedule": name}, by=by)
+        audit.write_entry(conn, db, audit.Action.DELETE, detail={"schedule": name}, by=by)
     return row is not None
 
 
@@ -206,7 +206,7 @@ def _take_over(conn: Connection, db: Database, definition: ScheduleDefinition, e
             return False
         if old:
             _redefine(conn, db, definition, rows, catch_up=True)
-            audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by="worker")
+            audit.write_entry(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by="worker")
     return True
 
 
@@ -217,7 +217,7 @@ def accept(conn: Connection, db: Database, definition: ScheduleDefinition, by: s
     if not is_changed(definition, rows) and all(map(sql.ROW_FORMAT.is_readable, rows)):
         return False
     _redefine(conn, db, definition, rows, catch_up=False)
-    audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by=by)
+    audit.write_entry(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by=by)
     return True
 
 
@@ -225,7 +225,7 @@ def forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
     """Delete the row of a schedule that was declared."""
     if not sql.delete(conn, name, declared=True):
         raise not_found(db, name, " that was declared in code. For others, use `rowlock schedules delete`.")
-    audit.note(conn, db, audit.Action.FORGET, detail={"schedule": name}, by=by)
+    audit.write_entry(conn, db, audit.Action.FORGET, detail={"schedule": name}, by=by)
 
 
 # --- both kinds ------------------------------------------------------------------------------------------------

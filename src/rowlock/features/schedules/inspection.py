@@ -32,10 +32,10 @@ from rowlock.model.helpers.durations import humanize
 from rowlock.model.helpers.validation import did_you_mean, pluralize
 from rowlock.model.jobs.stored_call import StoredCall
 from rowlock.store import payload_schemas
-from rowlock.store.admin.records import listed, phase_of
+from rowlock.store.admin.records import get_many, phase_of
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 LATE = timedelta(minutes=1)
 OVERDUE = timedelta(seconds=5)
@@ -377,7 +377,7 @@ def _skipping(
 ) -> Iterator[Problem]:
     """Report the schedules that skip runs because of an active job, and name the oldest. A pending one comes first."""
     rows = [row for row in sql.skipping(conn, MIN_SKIPPED) if row.name not in aliases]
-    jobs = listed(conn, db, [row.last_id for row in rows if row.last_id is not None])
+    jobs = get_many(conn, db, [row.last_id for row in rows if row.last_id is not None])
     if not (active := {job.id: job for job in jobs if job.state in sql.ACTIVE}):
         return
     job = min(active.values(), key=lambda job: (job.state is State.RUNNING, job.created_at))

@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.by_state import IS_WAIT, LATEST_STEP, WAS_TRIED
-from rowlock.store.admin.counts import table_of
+from rowlock.store.admin.counts import jobs_in_state_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import as_str
@@ -82,6 +82,6 @@ SELECT id, job, created_at, coalesce(compensation, 'None') AS saga,
        CASE WHEN state <> 'pending' THEN state WHEN run_at IS NULL THEN 'waiting'
             WHEN run_at <= {db.dialect.scan_now(db)} THEN 'due' WHEN {WAS_TRIED} THEN 'retrying'
             WHEN w.job_id IS NULL THEN 'scheduled' ELSE 'waiting' END AS phase
-  FROM (SELECT * FROM {table_of(db, state)} AND claimed_at IS NOT NULL) j
+  FROM (SELECT * FROM {jobs_in_state_sql(db, state)} AND claimed_at IS NOT NULL) j
   LEFT JOIN rowlock_step w ON w.job_id = id AND {IS_WAIT}
  WHERE coalesce(w.job_id, (SELECT s.job_id FROM rowlock_step s WHERE s.job_id = id LIMIT 1)) IS NOT NULL"""

@@ -13,16 +13,16 @@ from rowlock.model.helpers.introspection import annotations_of, evaluate_field
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class FieldPath:
     """The path to a field in a declaration, for error messages."""
 
     where: str
     path: str
     depth: int = 0
 
-    def under(self, part: str) -> Place:
+    def under(self, part: str) -> FieldPath:
         """Return the path of a nested field or item."""
-        return Place(self.where, self.path + part, self.depth + 1)
+        return FieldPath(self.where, self.path + part, self.depth + 1)
 
     def error(self, rule: str) -> DeclarationError:
         """Return an error whose message begins with this path."""
@@ -36,7 +36,7 @@ class Place:
         )
 
 
-def field_hints(tp: Any, fields: Iterable[str], place: Place, localns: Mapping[str, Any] | None) -> dict[str, Any]:
+def field_hints(tp: Any, fields: Iterable[str], place: FieldPath, localns: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the types of these fields of a class, or of a parameterized generic like `Box[int]`.
 
     A field without an annotation has None. Raises `DeclarationError` if a name can't be found.

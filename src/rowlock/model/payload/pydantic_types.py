@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.shape import Shape, TypeMismatch
 
 
@@ -25,13 +25,13 @@ def is_constraint(marker: object) -> bool:
     return type(marker).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
-def refuse_import_string(name: str, place: Place) -> None:
+def refuse_import_string(name: str, place: FieldPath) -> None:
     """Raise `DeclarationError` if this is the name of pydantic's `ImportString`."""
     if name == "ImportString":
         raise place.error("an ImportString would let a payload import code. Pass a name that the handler can look up.")
 
 
-def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
+def pydantic_shape(tp: Any, name: str, place: FieldPath) -> Shape:
     """Return the shape of a type that pydantic converts to JSON and back."""
     refuse_import_string(name, place)
     adapter = _adapter(tp, place)
@@ -56,7 +56,7 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
     return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", name])
 
 
-def constrained_shape(tp: Any, inner: Shape, place: Place) -> Shape:
+def constrained_shape(tp: Any, inner: Shape, place: FieldPath) -> Shape:
     """Wrap the codec `inner` to check `Annotated[…]` constraints when encoding. The schema stays the same."""
     adapter = _adapter(tp, place)
 
@@ -77,7 +77,7 @@ def _validated(adapter: Any, value: Any, rule: str) -> Any:
         raise TypeMismatch(f"{rule} ({error.errors()[0]['type']})") from None
 
 
-def _adapter(tp: Any, place: Place) -> Any:
+def _adapter(tp: Any, place: FieldPath) -> Any:
     try:
         from pydantic import TypeAdapter
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
-from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.compatibility import is_plain_json, json_types
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.fingerprint import canonical
@@ -28,7 +28,7 @@ class Member(NamedTuple):
     shape: Shape
 
 
-def union_shape(members: Sequence[Member], place: Place) -> Shape:
+def union_shape(members: Sequence[Member], place: FieldPath) -> Shape:
     """Return the shape of a union without None."""
     wanted = " | ".join(member.name for member in members)
     schemas = [member.shape.schema(()) for member in members]

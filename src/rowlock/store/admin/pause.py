@@ -21,7 +21,7 @@ def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]
         statement = f"INSERT INTO rowlock_pause (queue, paused_at) VALUES (:queue, {db.dialect.callers_now(db)})"
         if not db.dialect.insert_new(conn, statement, {"queue": queue} | db.now_params()):
             return False
-        audit.note(conn, db, Action.PAUSE, detail={"queue": queue}, by=by)
+        audit.write_entry(conn, db, Action.PAUSE, detail={"queue": queue}, by=by)
         return True
 
     return (yield from atomically(db, write))
@@ -34,7 +34,7 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
         c = schema.pause.c
         if not conn.execute(schema.pause.delete().where(c.queue == db.dialect.as_text(queue))).rowcount:
             return False
-        audit.note(conn, db, Action.RESUME, detail={"queue": queue}, by=by)
+        audit.write_entry(conn, db, Action.RESUME, detail={"queue": queue}, by=by)
         return True
 
     return (yield from atomically(db, write))

@@ -37,13 +37,13 @@ class Prioritize(Change):
     priority: int
 
     @override
-    def among(self) -> list[ColumnElement[bool]]:
+    def extra_conditions(self) -> list[ColumnElement[bool]]:
         # Otherwise a repeated call with a limit would select the same jobs again.
         return [column("priority") != self.priority]
 
     @override
-    def why_not(self, row: Any) -> str | None:
-        return DEBOUNCED_REFUSAL if row.hold in DEBOUNCED else super().why_not(row)
+    def refusal(self, row: Any) -> str | None:
+        return DEBOUNCED_REFUSAL if row.hold in DEBOUNCED else super().refusal(row)
 
     @override
     def apply(self, conn: Connection, rows: Sequence[ChosenJob], holders: Holders, *, dry_run: bool) -> Requeued:

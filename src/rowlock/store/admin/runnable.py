@@ -58,12 +58,12 @@ class ReplayRunnable(Change):
         self._versions = versions
 
     @override
-    def among(self) -> list[ColumnElement[bool]]:
+    def extra_conditions(self) -> list[ColumnElement[bool]]:
         return [column("error_category").in_([each.value for each in _CATEGORIES])]
 
     @override
-    def why_not(self, row: Any) -> str | None:
-        return why_not(self._versions, row, row.error_category, row.timeout_ms)
+    def refusal(self, row: Any) -> str | None:
+        return refusal(self._versions, row, row.error_category, row.timeout_ms)
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
@@ -74,9 +74,9 @@ class ReplayRunnable(Change):
         return Requeue(self.db, holders, dry_run=dry_run).run(conn, rows)
 
 
-def why_not(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:
+def refusal(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:
     """Return why this application can't run the job, or None if it can. `row` can also be a `JobRecord`."""
-    if why := UNBLOCK.why_not(row):
+    if why := UNBLOCK.refusal(row):
         return why
     if category not in _CATEGORIES:
         return f"it is blocked as {category}, which a deploy can't fix. Use a plain replay, or purge it."

@@ -34,7 +34,7 @@ MIN_PAUSE_S, MAX_PAUSE_S = 0.01, 0.11
 """Shorter pauses are saved up. In the longest one, every waiting writer polls."""
 
 
-class Kind(Enum):
+class AccessMode(Enum):
     """Whether a function reads, may write, or always writes."""
 
     READ = "reads"
@@ -44,7 +44,7 @@ class Kind(Enum):
 
 
 class _Task(NamedTuple):
-    kind: Kind
+    kind: AccessMode
     function: Callable[..., Any]
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
@@ -70,7 +70,7 @@ class WriterThread:
         self._thread.start()
 
     async def submit(
-        self, kind: Kind, function: Callable[..., T], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+        self, kind: AccessMode, function: Callable[..., T], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> T:
         """Run `function(conn, db, …)` on the thread, and wait for its result. Cancelling the wait doesn't stop it.
 
@@ -114,7 +114,7 @@ class WriterThread:
                 if conn is not None:
                     _discard(conn)
                 conn = None
-            if not self._db.dialect.has_server and tasks[0].kind is not Kind.READ:
+            if not self._db.dialect.has_server and tasks[0].kind is not AccessMode.READ:
                 self._yield_to_writers(began)
         if conn is not None:
             conn.close()
@@ -133,7 +133,7 @@ class WriterThread:
         if first is None:
             return [], False
         tasks = [first]
-        most = MAX_TOGETHER if not self._db.dialect.has_server and first.kind is not Kind.READ else 1
+        most = MAX_TOGETHER if not self._db.dialect.has_server and first.kind is not AccessMode.READ else 1
         while len(tasks) < most:
             try:
                 following = self._queue.get_nowait()
@@ -146,7 +146,7 @@ class WriterThread:
 
     def _perform(self, conn: Connection, tasks: list[_Task]) -> None:
         # Don't take the write lock up front if none of these tasks is certain to write (C7).
-        if len(tasks) == 1 or all(task.kind is not Kind.WRITE for task in tasks):
+        if len(tasks) == 1 or all(task.kind is not AccessMode.WRITE for task in tasks):
             for task in tasks:
                 _answer(task, *self._try(conn, task))
             return

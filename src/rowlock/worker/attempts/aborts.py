@@ -18,17 +18,17 @@ from rowlock.store.connections.query_priority import QueryPriority, with_priorit
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts import reports
-from rowlock.worker.attempts.running_job import Fact
+from rowlock.worker.attempts.running_job import StepFlag
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 
-def cause_of_abort(transaction: HandlerTransaction, error: BaseException) -> Fact | None:
+def cause_of_abort(transaction: HandlerTransaction, error: BaseException) -> StepFlag | None:
     """Return `OUTAGE` or `DISCONNECT`, or None if the error is the handler's own failure."""
     if not transaction.aborted_by_outage(error):
         return None
     if transaction.is_disconnected and not transaction.in_doubt:
-        return Fact.DISCONNECT
-    return Fact.OUTAGE
+        return StepFlag.DISCONNECT
+    return StepFlag.OUTAGE
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Abort:
     """An error for which `cause_of_abort` has found a cause."""
 
     error: BaseException
-    cause: Fact
+    cause: StepFlag
     db: Database
     record: Claimed
     begun: float
@@ -51,7 +51,7 @@ class Abort:
 
     async def acounts(self, timeout_s: float) -> bool:
         """Return whether the attempt has failed, because only its own connection was lost. Otherwise log the outage."""
-        if self.cause is Fact.DISCONNECT and await self._server_stayed_up(timeout_s):
+        if self.cause is StepFlag.DISCONNECT and await self._server_stayed_up(timeout_s):
             return True
         reports.log_undone(self.db, self.record, self.error)
         return False

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import Claimed
 
 
-class Fact(Enum):
+class StepFlag(Enum):
     """What steps report to their attempt, also from a handler process."""
 
     STEPS = auto()
@@ -45,6 +45,6 @@ class RunningJob:
     """The handler's own task, or else its thread."""
     backend: ContextBackend[HandlerTransaction]
     """Setting its `transaction` makes `ctx.connection` and enqueues use that."""
-    report: Callable[[Fact], None]
+    report: Callable[[StepFlag], None]
     restart_timeout: Callable[[], None]
     """Restarts only the timeout. Only async handlers need this, and they don't run in handler processes."""

@@ -106,7 +106,7 @@ class ClaimsInDoubt:
         shortest_s, longest_s = self._source.lease_range_s
         while any(each.in_doubt for each in self._claims.values()):
             began = monotonic()
-            with suppress(*DATABASE_FAILURES):  # the producer reports an outage
+            with suppress(*DATABASE_FAILURES):  # the fetcher reports an outage
                 # The search is urgent, because it also renews leases.
                 await with_timeout(self._slots.db, self._search(), self._health.timeout_s, QueryPriority.URGENT)
                 self._searched_at = began

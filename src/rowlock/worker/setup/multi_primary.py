@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import address_of
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 
 async def multi_primary_problem(app: AppView, db: Database) -> str | None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from rowlock.model.attempts.backoff import Backoff
-from rowlock.model.attempts.settlement import Blocked, End, ErrorCategory, Settlement, State, decide
+from rowlock.model.attempts.settlement import AttemptOutcome, Blocked, ErrorCategory, Settlement, State, decide
 from rowlock.model.helpers.durations import whole_ms
 
 
 def decide_row(
-    end: End,
+    end: AttemptOutcome,
     *,
     id: Any,
     token: str,

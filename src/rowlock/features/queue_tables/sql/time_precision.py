@@ -10,7 +10,7 @@ from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.time_columns import is_native
-from rowlock.store.dialects.time_zones import aware
+from rowlock.store.dialects.time_zones import as_utc
 from rowlock.store.sql_context import SqlContext
 
 MICROSECOND = timedelta(microseconds=1)
@@ -75,6 +75,6 @@ def _unit_of_type(conn: Connection, db: SqlContext, column: Column[Any]) -> time
             value = value if from_db is None else from_db(value)
         except Exception:  # noqa: BLE001 - a user's own column type may need a real driver
             return MICROSECOND
-        if aware(value) == sample:
+        if as_utc(value) == sample:
             return unit
     return MICROSECOND

@@ -11,7 +11,7 @@ from rowlock.worker.process.endpoint.backlog import Backlog
 from rowlock.worker.process.endpoint.exposition import families
 from rowlock.worker.process.endpoint.report import Report
 from rowlock.worker.registry import served_databases
-from rowlock.worker.setup.application import AppView
+from rowlock.worker.setup.app_view import AppView
 
 _FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
 """Matches the directories in "at /srv/shop/jobs.py:7:pay". Reports omit them, because the endpoint has no password."""
