@@ -1,4 +1,4 @@
-"""The ids, the zones and the SQL mode that a run asks for are in force. tests/unit/test_ci.py shows a landing's."""
+"""The ids, the zones and the SQL mode that a run asks for are in force. tests/tooling/test_ci.py shows a landing's."""
 
 from __future__ import annotations
 

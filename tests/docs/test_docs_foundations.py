@@ -12,10 +12,12 @@ MARKER = re.compile(r'^@pytest\.mark\.foundation\(((?:\s*"[^"]+",?)+)\s*\)', re.
 
 def test_the_page_and_the_marked_tests_agree() -> None:
     rows = [line.strip("| ").split(" | ") for line in PAGE.splitlines() if line.startswith("| ")]
-    listed = {(row[0].replace("`", ""), file) for row in rows for file in re.findall(r"`(\w+/test_\w+\.py)`", row[-1])}
+    listed = {
+        (row[0].replace("`", ""), file) for row in rows for file in re.findall(r"`([\w/]+/test_\w+\.py)`", row[-1])
+    }
     marked = {
         (rule, path.relative_to(ROOT / "tests").as_posix())
-        for path in (ROOT / "tests").glob("*/test_*.py")
+        for path in (ROOT / "tests").rglob("test_*.py")
         for rules in MARKER.findall(path.read_text(encoding="utf-8"))
         for rule in re.findall(r'"([^"]+)"', rules)
     }
