@@ -38,6 +38,8 @@ async def test_a_job_that_died_with_its_worker_is_not_logged_as_requeued(
 ) -> None:  # contract: L7
     rescued = [MovedJob(1, "a", "default", 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)]
     rescued += [MovedJob(2, "a", "default", 1, State.PENDING, None)] * requeued
+    rescued.append(MovedJob(3, "a", "default", 1, State.PENDING, None)._replace(outcome="interrupted"))
+    caplog.set_level("INFO", "rowlock")
     db = Mock(arun_if_due=AsyncMock(side_effect=[CancelledPage([], None), rescued, []]))
     db.name = "default"
     rescuer = Rescuer(db, Mock(), Mock(events=EventEmitter(Hooks())), shortest_lease_s=4, on_found=Mock())
@@ -47,3 +49,4 @@ async def test_a_job_that_died_with_its_worker_is_not_logged_as_requeued(
 
     assert re.findall(r"requeued (\d+)", caplog.text) == ["1"] * requeued
     assert "its worker died" in caplog.text
+    assert "interrupted 1 job" in caplog.text

@@ -55,6 +55,9 @@ class Rescuer(Service):
             # The others have a known outcome, or no attempts left. Each of them gets a line of its own.
             if requeued := sum(record.state is State.PENDING and record.outcome is None for record in rescued):
                 log.warning("database %r: requeued %s whose worker is gone", self.db.name, pluralize(requeued, "job"))
+            # A worker that was killed during its shutdown couldn't log its jobs.
+            if interrupted := sum(record.outcome == "interrupted" for record in rescued):
+                log.info("database %r: a shutdown has interrupted %s", self.db.name, pluralize(interrupted, "job"))
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # The events above are emitted first, so that a failure here can't lose them.
