@@ -118,7 +118,7 @@ def summary_and_details(explanation: Explanation, record: JobRecord) -> tuple[st
     return f"{sentence[:1].upper()}{sentence[1:]}.", f"{details_text[:1].upper()}{details_text[1:]}"
 
 
-def batch_or_schedule(problem: Problem) -> str:
+def subject_id(problem: Problem) -> str:
     """Return a problem's batch id or schedule name. It is the third word of its command, as in `batches show 7`."""
     return problem.command[2]
 
@@ -136,7 +136,7 @@ def task_id(record: JobRecord) -> str | None:
 
 
 def short_call(stored: bytes) -> str:
-    """Return a task's arguments as one short line such as `7, note="urgent"`. The payload may be truncated."""
+    """Return a task's arguments as one short line such as `7, note="urgent"`. It accepts a cut payload."""
     text = stored.decode("utf-8", "replace").removeprefix('{"args":')
     decoder = json.JSONDecoder()
     with suppress(ValueError, AttributeError, TypeError, RecursionError):  # a truncated payload
@@ -148,7 +148,7 @@ def short_call(stored: bytes) -> str:
 
 
 def short_arguments(stored: bytes) -> str:
-    """Return a job's arguments as one short line such as `order=7, note="urgent"`. The payload may be truncated."""
+    """Return a job's arguments as one short line such as `order=7, note="urgent"`. It accepts a cut payload."""
     text = stored.decode("utf-8", "replace")
     with suppress(ValueError, AttributeError, RecursionError):  # truncated, or not an object
         text = ", ".join(

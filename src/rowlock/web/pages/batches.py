@@ -14,20 +14,20 @@ from rowlock.web.pages.parameters import PAGE_SIZE, parse_whole_number
 
 def batches(page: PageContext) -> Response:
     """List the batches, the newest first."""
-    newest = page.db.run(batch_store.newest, parse_whole_number(page.param("after")), PAGE_SIZE + 1)
+    statuses = page.db.run(batch_store.newest, parse_whole_number(page.param("after")), PAGE_SIZE + 1)
     stuck = page.db.run(lambda conn, db: list(problems(conn, db)))
     return page.render(
         "batches.html",
         problems=stuck,
-        batches=newest[:PAGE_SIZE],
-        next=newest[PAGE_SIZE - 1].id if len(newest) > PAGE_SIZE else None,
+        batches=statuses[:PAGE_SIZE],
+        next=statuses[PAGE_SIZE - 1].id if len(statuses) > PAGE_SIZE else None,
     )
 
 
 def batch(page: PageContext) -> Response:
     """Show one batch, with its counts and its newest members."""
-    status = page.db.run(in_snapshot(batch_store.get), int(page.path["id"]))
-    members = page.views.jobs.list(batch=status.id, limit=PAGE_SIZE, database=page.database)
+    batch_status = page.db.run(in_snapshot(batch_store.get), int(page.path["id"]))
+    members = page.views.jobs.list(batch=batch_status.id, limit=PAGE_SIZE, database=page.database)
     return page.render(
-        "batch.html", batch=status, rows=job_rows(page, [(page.db.name, each) for each in members.items])
+        "batch.html", batch=batch_status, rows=job_rows(page, [(page.db.name, each) for each in members.items])
     )
