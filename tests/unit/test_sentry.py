@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 import sentry_sdk
+import sqlalchemy as sa
 from opentelemetry import context, propagate
 from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from rowlock import App, Dead, Retry, current_context, otel
+from rowlock import AdvisoryLock, App, Dead, QueueTable, Retry, current_context, otel
 from rowlock.sentry import instrument
 from rowlock.testing import TestApp
 
@@ -92,6 +93,26 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
     sentry_sdk.flush()
     traces = [trace for name, trace in sent.spans if name == "shop.act"]
     assert traces == [request.trace_id] * 9
+
+
+def test_a_batch_that_dies_is_one_event(sent: Sent) -> None:  # contract: H2
+    app = App("sqlite:///unused.db")
+    instrument(app)
+    columns = (sa.Column(name, sa.Text) for name in ("body", "status"))
+    mail = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), *columns)
+    rows = QueueTable(mail, id="id", payload="body", status="status", claim=AdvisoryLock("mail-{id}"))
+
+    @app.subscribe(rows, batch_size=3, max_attempts=1)
+    def send(bodies: list[str]) -> None:
+        raise OSError
+
+    sentry_sdk.get_client().integrations.pop("dedupe")  # it would hide a second report of the same error
+    with TestApp(app, allow_failures=True) as t:
+        with t.engine().begin() as connection:
+            mail.create(connection, checkfirst=True)
+            connection.execute(mail.insert(), 3 * [{"body": "hello", "status": "waiting"}])
+        assert t.drain() == 3
+    assert len([event for event in sent.events if "logger" not in event]) == 1
 
 
 @pytest.mark.usefixtures("sent")

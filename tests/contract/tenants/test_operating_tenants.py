@@ -467,7 +467,7 @@ def test_a_failure_group_stays_on_the_page_if_its_newest_job_is_purged_meanwhile
         conn.exec_driver_sql("DELETE FROM rowlock_job WHERE id = (SELECT max(id) FROM rowlock_job)")
         return []
 
-    monkeypatch.setattr("rowlock.admin.schemas.survey.listed", purge_first)
+    monkeypatch.setattr("rowlock.admin.schemas.survey.get_many", purge_first)
     assert "Failures 2" in ada.text("/failures")
 
 
