@@ -1,7 +1,8 @@
 """How long `prioritize` takes among 200,000 pending jobs while a worker runs, and whether each job then runs once.
 
 `python -m bench.prioritize postgresql mariadb` first moves the oldest jobs back, which the worker is claiming at that
-moment. Then it moves 20,000 others forward. It exits with 1 if a job was lost, repeated or failed.
+moment. Then it moves 20,000 others forward, and filters the dashboard's list for the oldest job of all. It exits with 1
+if a job was lost, repeated or failed.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from contextlib import closing
 from multiprocessing.synchronize import Event
 from pathlib import Path
 
+from starlette.testclient import TestClient
+
 from bench.places import Place, place, settle_down
-from rowlock import App, Context, State
+from rowlock import Access, App, Context, State
 
 JOBS = 200_000
 MOVED = 20_000
@@ -31,7 +34,7 @@ def application(url: str, starts: Path) -> App:
         with starts.open("a") as file:
             print(ctx.id, file=file)
 
-    for name in ("flood", "other", "urgent"):
+    for name in ("flood", "other", "urgent", "rare"):
         app.job(name=name)(note_start)
     return app
 
@@ -49,6 +52,16 @@ def fill(app: App) -> list[int]:
     return [job.id for start in range(0, JOBS, 5_000) for job in app.enqueue_many(calls[start : start + 5_000])]
 
 
+def time_filters(app: App, rare_id: int) -> None:
+    """Print how long the first page of each filter takes, and whether it shows the rare job."""
+    with TestClient(app.dashboard(authorize=lambda _request: Access("ann"))) as client:
+        client.get("/jobs")  # compiles the templates
+        for query in ("job=rare", "key=rare", "state=due&job=rare", "state=due&key=rare"):
+            began = time.monotonic()
+            is_shown = f'/jobs/{rare_id}"' in client.get(f"/jobs?{query}").text
+            print(f"  {query}: {'shown' if is_shown else 'MISSING'} after {time.monotonic() - began:.2f} s")
+
+
 def measure(here: Place, starts: Path) -> bool:
     """Print the times. Return whether each job has succeeded in its only attempt."""
     spawn = multiprocessing.get_context("spawn")
@@ -56,7 +69,8 @@ def measure(here: Place, starts: Path) -> bool:
     worker = spawn.Process(target=work, args=(here.url, starts, stop))
     with closing(application(here.url, starts)) as app, here.engine().connect() as conn:
         app.migrate()
-        ids = fill(app)
+        rare_id = app.declared_jobs["rare"].using(key="rare", priority=300).enqueue().id
+        ids = [rare_id, *fill(app)]
         settle_down(here)
         worker.start()
         try:
@@ -66,6 +80,7 @@ def measure(here: Place, starts: Path) -> bool:
                 began = time.monotonic()
                 count = app.jobs.prioritize(job=name, to=priority).count
                 print(f"{here.kind}: {count:,} jobs moved to {priority} in {time.monotonic() - began:.1f} s")
+            time_filters(app, rare_id)
             while worker.is_alive() and any(
                 app.jobs.counts(states=[state]) for state in (State.PENDING, State.RUNNING)
             ):
