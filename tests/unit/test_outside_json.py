@@ -151,7 +151,7 @@ def test_insert_refuses_a_value_that_would_be_changed_twice(cls: Any) -> None:
         model_with(int, Field(0, serialization_alias="A"))(a=1),
         model_with(int, Field(0, exclude=True))(a=1),
         model_with(UUID, Field(default_factory=uuid4, exclude=True))(),
-        model_with(Annotated[float, pydantic.PlainSerializer(round)])(a=0.4),
+        model_with(Annotated[float, pydantic.PlainSerializer(lambda a: round(a, 0))])(a=0.4),
         model_with(pydantic.SecretStr)(a="password"),
     ],
 )
