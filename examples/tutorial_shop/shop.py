@@ -1,6 +1,5 @@
 # shop.py
 import os
-import time
 from pathlib import Path
 
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -40,7 +39,8 @@ def place_order(session: Session, item: str) -> int:
 @app.job
 def export_orders(ctx: Context) -> None:
     print(f"exporting, attempt {ctx.attempt}")
-    time.sleep(25 if ctx.attempt == 1 else 1)
+    if ctx.attempt == 1:
+        os._exit(1)  # ends the worker at once, as a power cut would
     print("exported")
 
 

@@ -125,9 +125,7 @@ def follow(person: Newcomer) -> None:
         assert block is not None
         if block.verb == "until" and person.worker is not None:
             if previous is person.block("exporting, attempt 1"):
-                person.worker.send_signal(signal.SIGINT)
-                person.sees("rowlock: finishing 1 job, for up to 30 s; send SIGINT to stop at once")
-                assert person.ends(signal.SIGKILL) == -signal.SIGKILL
+                assert person.ends() == 1  # the job has killed it
             else:
                 assert person.ends(signal.SIGTERM) == 0
         person.does(block)
