@@ -398,9 +398,7 @@ class World:
             dead = {job.id for job in self.jobs.list(state="dead", limit=1000).items}
             for order in stopped:
                 for id in dead & {order.ids[-1], *order.children}:
-                    later = self.jobs.explain(id).facts.get("later_steps")
-                    assert not later or {"alert", "close"} & {*later}, order
-                    needs_force = later is not None  # `explain` can't always name a later step
+                    needs_force = self.needs_force(order, id)
                     self.forced += needs_force
                     with suppress(InvalidState):
                         self.jobs.replay(id, force=needs_force)
@@ -412,6 +410,19 @@ class World:
             if not order.is_late and not any("cancel" in event for _, event in order.plan):
                 assert (len(order.shipped), order.refunded) == (1, set()), order
         assert self.shop.count("rowlock_job WHERE state IN ('pending', 'running')") == 0
+
+    def needs_force(self, order: Order, id: int) -> bool:
+        """Return whether a person who follows `explain` replays this dead job with force."""
+        facts = self.jobs.explain(id).facts
+        later: Any = facts.get("later_steps")
+        if later is None:
+            return False
+        if not later or {"alert", "close"} & {*later}:  # `explain` can't always name a later step
+            return True
+        # Only a sibling's step has followed, and that keeps no failure (U5). `explain` may name it only if the attempt
+        # timed out before the handler could raise the failure, and then advises a plain replay first.
+        assert facts["category"] == "timed_out", order
+        return False
 
 
 @pytest.mark.parametrize("saga", PARTS)
