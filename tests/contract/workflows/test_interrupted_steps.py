@@ -648,7 +648,9 @@ def test_a_replay_retries_an_uncaught_failure_that_a_timeout_has_hidden(
     shop.broken.add(0)
     id, replays = order.enqueue().id, list[object]()
     assert (shop.run(id), shop.calls) == ("dead", ["charge", "reserve"])
-    assert shop.t.jobs.explain(id).facts["failed_steps"] == ["charge"]
+    why = shop.t.jobs.explain(id)
+    assert (why.facts["failed_steps"], why.facts["later_steps"]) == (["charge"], ["reserve"])
+    assert "try a plain replay first" in why.clauses[-1]
     if then != "still broken":
         shop.broken.clear()
     replays.append(shop.t.jobs.replay(id))

@@ -412,16 +412,19 @@ class World:
         assert self.shop.count("rowlock_job WHERE state IN ('pending', 'running')") == 0
 
     def needs_force(self, order: Order, id: int) -> bool:
-        """Return whether a person who follows `explain` replays this dead job with force."""
-        facts = self.jobs.explain(id).facts
-        later: Any = facts.get("later_steps")
+        """Return whether `explain` shows a failure that a plain replay of this dead job may keep."""
+        why = self.jobs.explain(id)
+        later: Any = why.facts.get("later_steps")
         if later is None:
             return False
         if not later or {"alert", "close"} & {*later}:  # `explain` can't always name a later step
             return True
         # Only a sibling's step has followed, and that keeps no failure (U5). `explain` may name it only if the attempt
         # timed out before the handler could raise the failure, and then advises a plain replay first.
-        assert facts["category"] == "timed_out", order
+        assert self.saga.name in {"parallel", "grouped"}, order
+        assert {*later} <= {"refund", "charged", "release", "reserved"}, order
+        assert why.facts["category"] == "timed_out", order
+        assert "try a plain replay first" in why.clauses[-1], order
         return False
 
 
