@@ -12,6 +12,7 @@ import pytest
 
 from rowlock import App, Context
 from rowlock.store import schema
+from rowlock.store.failed_attempts import MAX_FREE_REQUEUES
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import rescue
@@ -25,6 +26,8 @@ from support.waiting import Signals, wait_until, wait_until_async
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 RUNNING = {"state": "running", "attempt": 1, "token": "t", "claimed_at": PAST, "lease_expires_at": PAST}
+IN_SHUTDOWN = RUNNING | {"in_shutdown": 1, "max_attempts": 1, "queue": "unserved"}
+"""A job whose worker was killed during its shutdown, in the job's only attempt."""
 
 
 class Shop(Live):
@@ -87,6 +90,8 @@ async def test_a_job_gets_the_state_that_is_foretold(app_factory: Callable[..., 
         ({"job": "gone"}, Reason.NO_PROGRAM, "will be blocked"),
         (RUNNING | {"queue": "unserved"}, Reason.LEASE_EXPIRED, "becomes pending"),
         (RUNNING | {"max_attempts": 1}, Reason.LEASE_EXPIRED, "becomes dead"),
+        (IN_SHUTDOWN | {"handed_back": MAX_FREE_REQUEUES - 1}, Reason.LEASE_EXPIRED, "becomes pending"),
+        (IN_SHUTDOWN | {"handed_back": MAX_FREE_REQUEUES}, Reason.LEASE_EXPIRED, "becomes dead"),
         (RUNNING | {"key": "cancel 2"}, Reason.LEASE_EXPIRED, "becomes cancelled"),
     ]
     foretold: dict[int, str] = {}
