@@ -187,6 +187,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     shown = cli("jobs", "show", id, "--json").json
     assert shown["job"] == "news.publish"
     assert shown["headers"] == {"trace": "1"}
+    assert '{"trace":"1"}' in cli("jobs", "show", id).out
     assert (shown["state"], shown["attempt"], shown["max_attempts"], shown["timeout_s"]) == ("pending", 0, 3, 5)
     assert datetime.fromisoformat(shown["created_at"]).utcoffset() == timedelta(0)
     assert "payload" not in shown
