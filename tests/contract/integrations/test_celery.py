@@ -405,6 +405,20 @@ def test_saved_ids_revoke_one_customers_tasks_and_their_retries(shop: Shop):
 
 
 @on_sqlite
+def test_revoke_spares_a_task_whose_id_begins_with_the_revoked_one(shop: Shop):
+    # contract: Y4
+    @shop.task()
+    def note():
+        pass
+
+    order = note.apply_async(task_id="order-7")
+    note.apply_async(task_id="order-7:refund")
+    order.revoke()
+    [left] = shop.jobs(job="note", state="pending")
+    assert left.key.startswith("order-7:refund:")
+
+
+@on_sqlite
 def test_a_revocation_is_announced_by_a_worker_that_knows_the_task(shop: Shop, receive):
     # contract: Y4
     revoked = receive(signals.task_revoked)
