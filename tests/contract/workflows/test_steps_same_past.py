@@ -20,6 +20,7 @@ from rowlock import Context, Dead, Retry
 from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
 from support.shop import Shop, only_logic, open_shop
+from support.waiting import wait_until_async
 
 T = TypeVar("T")
 shop = pytest.fixture(open_shop)
@@ -316,3 +317,44 @@ def test_a_cancellation_from_inside_a_function_is_its_failure(shop: Shop) -> Non
 
     assert shop.run(id := ship.enqueue().id) == "succeeded"
     assert shop.t.steps(id)["first"].status == "failed"
+
+
+cancelled_too_early = pytest.mark.xfail(
+    raises=AssertionError, reason="U12: the saved failure cancels the block before it is back at its saved step"
+)
+
+
+@pytest.mark.parametrize("place", ["task", pytest.param("block", marks=cancelled_too_early)])
+@only_logic
+def test_a_fallback_is_retried_after_a_task_group_has_failed(shop: Shop, place: str) -> None:  # contract: U12
+    has_reserved = False
+
+    async def charge() -> None:
+        await wait_until_async(lambda: has_reserved)
+        raise Dead("declined")
+
+    async def reserve(ctx: Context) -> None:
+        nonlocal has_reserved
+        if has_reserved:
+            await asyncio.Event().wait()  # stands for any `await` that takes longer than reading the saved failure
+        await ctx.astep("reserve", shop.note, "reserve")
+        has_reserved = True
+
+    def invoice() -> None:
+        if "outage" not in shop.calls:
+            shop.fail("outage")
+        shop.note("invoice")
+
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.astep("charge", charge))
+                if place == "task":
+                    group.create_task(reserve(ctx))
+                else:
+                    await reserve(ctx)
+        await ctx.astep("invoice", invoice)
+
+    assert shop.run(order.enqueue().id, 3) == "succeeded"
+    assert shop.calls == ["reserve", "outage", "invoice"]
