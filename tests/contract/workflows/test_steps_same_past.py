@@ -17,7 +17,7 @@ from uuid import uuid4
 import pytest
 
 from rowlock import Context, Dead, Retry
-from rowlock.errors import StepFailed
+from rowlock.errors import StepError, StepFailed
 from rowlock.features.steps import sql
 from support.shop import Shop, only_logic, open_shop
 from support.waiting import wait_until_async
@@ -320,7 +320,7 @@ def test_a_cancellation_from_inside_a_function_is_its_failure(shop: Shop) -> Non
 
 
 cancelled_too_early = pytest.mark.xfail(
-    raises=AssertionError, reason="U12: the saved failure cancels the block before it is back at its saved step"
+    raises=StepError, reason="U12: the saved failure cancels the block before it is back at its saved step"
 )
 
 
@@ -335,8 +335,8 @@ def test_a_fallback_is_retried_after_a_task_group_has_failed(shop: Shop, place: 
 
     async def reserve(ctx: Context) -> None:
         nonlocal has_reserved
-        if has_reserved:
-            await asyncio.Event().wait()  # stands for any `await` that takes longer than reading the saved failure
+        for _ in range(100):  # more turns of the event loop than a saved failure needs to cancel the group
+            await asyncio.sleep(0)
         await ctx.astep("reserve", shop.note, "reserve")
         has_reserved = True
 
@@ -347,6 +347,7 @@ def test_a_fallback_is_retried_after_a_task_group_has_failed(shop: Shop, place: 
 
     @shop.job()
     async def order(ctx: Context) -> None:
+        await ctx.astep("check", list)  # loads the saved steps, so that the database's speed doesn't matter below
         with suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as group:
                 group.create_task(ctx.astep("charge", charge))
@@ -356,5 +357,10 @@ def test_a_fallback_is_retried_after_a_task_group_has_failed(shop: Shop, place: 
                     await reserve(ctx)
         await ctx.astep("invoice", invoice)
 
-    assert shop.run(order.enqueue().id, 3) == "succeeded"
+    id = order.enqueue().id
+    shop.run(id, 3)
+    job = shop.t.jobs.get(id)
+    if job.error_class == "rowlock.errors.StepError":  # only this failure is expected
+        raise StepError(job.error_summary)
+    assert job.state == "succeeded"
     assert shop.calls == ["reserve", "outage", "invoice"]
