@@ -89,7 +89,7 @@ def test_every_job_finishes_however_a_worker_is_killed(kill_kit, engine: sa.Engi
     async def point(ctx: Context) -> None:
         note("start", ctx)
 
-    # Where a settlement was sent and not heard of: committed already, or gone with its transaction.
+    # The worker dies right after it has sent a settlement. That may have committed, or may be rolled back.
     def settling(_connection, _cursor, statement, *_) -> None:
         if re.search(r"SET [`\\"]?state[`\\"]? = 'succeeded'", statement) and not effects("dies settling"):
             if any((one.job, one.pid) == ("settled", os.getpid()) for one in effects("start")):

@@ -96,7 +96,7 @@ def round(number):
     app.close()
     gc.collect()
     opened = (f"/proc/self/fd/{{fd}}" for fd in os.listdir("/proc/self/fd"))
-    files = sorted(os.readlink(one) for one in opened if os.path.lexists(one))  # the listing's own is closed again
+    files = sorted(os.readlink(one) for one in opened if os.path.lexists(one))  # skips the descriptor of `listdir`
     print("counted", len(files), sorted(thread.name for thread in threading.enumerate()), files, flush=True)
 
 app.migrate()

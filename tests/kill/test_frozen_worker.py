@@ -44,9 +44,9 @@ def sync(ctx: Context) -> None:
     if ctx.attempt > 1:
         hold("second", ctx)
         return note("end", ctx)
-    if ctx.job == "goes on":    # ends without having looked, in the first moment after the pause
+    if ctx.job == "goes on":    # returns right after the pause, without checking its lease
         return hold("late", ctx)
-    if ctx.job == "asks":       # before an effect, in the first moment after the pause
+    if ctx.job == "asks":       # checks its lease right after the pause, before its effect
         hold("late", ctx)
         ctx.raise_if_lost()
         return note("effect", ctx)

@@ -19,7 +19,7 @@ async def misbehaves(ctx: Context) -> None:
             await asyncio.sleep(0)
             raise FAULTS[what]()
         task = asyncio.ensure_future(other())
-        await asyncio.sleep(0.05)    # it does not look at the task
+        await asyncio.sleep(0.05)    # the handler never awaits the task
     elif what == "own cancel":
         asyncio.current_task().cancel()
         await asyncio.sleep(1)

@@ -36,7 +36,7 @@ def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine
         if ctx.job == "waits":
             await asyncio.sleep(5.2)
         elif ctx.job == "fills":
-            # The loop's default executor, with many times as much as it has threads for.
+            # Give the loop's default executor more calls than it has threads.
             loop = asyncio.get_running_loop()
             await asyncio.gather(*(loop.run_in_executor(None, time.sleep, 0.4) for _ in range(40)))
         else:
@@ -110,7 +110,7 @@ def test_holding_the_gil_past_the_lease_settles_nothing_twice(kill_kit, engine: 
     def work(ctx: Context) -> None:
         note("start", ctx)
         if ctx.attempt == 1:
-            ctypes.PyDLL(None).usleep(3_000_000)    # does not let go of the interpreter's lock
+            ctypes.PyDLL(None).usleep(3_000_000)    # holds the GIL
             note("late", ctx)
             return
         hold("second", ctx)

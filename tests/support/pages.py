@@ -59,7 +59,7 @@ class BadPage(Exception):
 class Block:
     language: str
     code: str
-    line: int  # of the first line of code, from 1
+    line: int  # the number of its first line of code in the page, counted from 1
     verb: str | None = None
     rest: str = ""
 

@@ -139,7 +139,7 @@ class Word(StrEnum):
     ONE = "one"
 
 
-class Mixed(str, Enum):  # noqa: UP042  # its text is another one than a StrEnum's
+class Mixed(str, Enum):  # noqa: UP042  # unlike a StrEnum, str() gives its name
     ONE = "one"
 
 

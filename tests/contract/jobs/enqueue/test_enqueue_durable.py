@@ -112,7 +112,7 @@ async def later(close):
     return answer.id
 
 told = [story()]
-if url.startswith("sqlite"):  # its thread is one that the children do not have
+if url.startswith("sqlite"):  # starts aiosqlite's thread, which a forked child doesn't inherit
     told[0]["ids"].append(asyncio.run(later(close=False)))
 pipes = []
 for _ in range(children):
@@ -123,7 +123,7 @@ for _ in range(children):
             one = story()
             one["ids"].append(asyncio.run(later(close=True)))
             json.dump(one, out)
-        os._exit(0)  # at once: nothing is written at an orderly end
+        os._exit(0)  # skips exit handlers, so the jobs must be stored already
     os.close(write)
     pipes.append(read)
 for read in pipes:
