@@ -139,7 +139,7 @@ class Word(StrEnum):
     ONE = "one"
 
 
-class Mixed(str, Enum):  # noqa: UP042  # unlike a StrEnum, str() gives its name
+class Mixed(str, Enum):  # noqa: UP042  # str() returns "Mixed.ONE", not the value
     ONE = "one"
 
 

@@ -112,7 +112,7 @@ async def later(close):
     return answer.id
 
 told = [story()]
-if url.startswith("sqlite"):  # starts aiosqlite's thread, which a forked child doesn't inherit
+if url.startswith("sqlite"):  # starts Rowlock's writer thread, which a forked child doesn't inherit
     told[0]["ids"].append(asyncio.run(later(close=False)))
 pipes = []
 for _ in range(children):
