@@ -16,7 +16,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, Job, State
 from rowlock.errors import DirectCall, EncodeError, KitError, MissingDriver, WrongDatabase
-from rowlock.testing import TestApp
+from rowlock.testing import TestApp, databases
+from support.waiting import Signal
 
 
 @pytest.fixture
@@ -396,3 +397,27 @@ def test_a_case_keeps_the_payload_limit_and_full_errors() -> None:
         case.drain()
         assert "out of paper" in str(case.jobs.get(id_).error_summary)
         assert len(case.failures) == 1
+
+
+async def test_the_first_sync_and_the_first_async_enqueue_can_happen_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: X1
+    app = App("sqlite:///unused.db")
+    is_setting_up, has_submitted = Signal(), Signal()
+
+    @app.job(max_attempts=1, timeout=5)
+    def mail(number: int) -> None: ...
+
+    def migrated_file(original: Any = databases._migrated_file) -> bytes:
+        is_setting_up.set()
+        has_submitted.wait()
+        return original()
+
+    monkeypatch.setattr(databases, "_migrated_file", migrated_file)
+    async with TestApp(app) as t:
+        in_thread = asyncio.create_task(asyncio.to_thread(mail.enqueue, 1))
+        await is_setting_up.wait_async()
+        on_loop = asyncio.create_task(mail.aenqueue(2))
+        await asyncio.sleep(0)  # it is with the writer thread now
+        has_submitted.set()
+        await asyncio.gather(in_thread, on_loop)
+        t.assert_enqueued(mail, count=2)

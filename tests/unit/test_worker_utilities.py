@@ -253,7 +253,7 @@ def test_a_failing_listener_is_logged_once_and_affects_no_other(caplog: pytest.L
     def fails(event: Event) -> None:
         raise SystemExit(event.id)
 
-    events = EventEmitter(Hooks(events={"settled": [fails, told.append]}))
+    events = EventEmitter(Hooks(events={"settled": [fails, told.append]}), catches_exits=True)
     for n in range(3):
         events.emit(Event("settled", id=n))
     assert len(told) == 3

@@ -27,8 +27,8 @@ _innermost: ContextVar[BindBlock | None] = ContextVar("rowlock_bound", default=N
 def open_block(binding: object, connection: object) -> Generator[None]:
     """Bind a connection until the block ends."""
     block = BindBlock(binding, connection, _innermost.get())
-    _innermost.set(block)
     try:
+        _innermost.set(block)  # inside the `try`, or a signal's exception could leave the connection bound for good
         yield
     except BaseException:
         block.has_raised = True
