@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from rowlock.demo import OWN, markdown_reader, page, proof
+from rowlock.demo import OWN, markdown_reader, page, proof, runner
 from support.cli import Result, commands
 
 SOURCE = {
@@ -194,3 +194,10 @@ def test_invalid_input_gives_a_one_line_error(
     (tmp_path / "full" / "mine.txt").write_text("mine")
     assert says in cli("demo", *arguments).sentence
     assert (tmp_path / "full" / "mine.txt").read_text() == "mine"
+
+
+def test_the_files_of_an_interrupted_demo_are_replaced(tmp_path: Path) -> None:
+    for name in ("newsroom.db", "newsroom.db-wal", "newsroom.db-rowlock-worker-0123"):
+        (tmp_path / name).touch()
+    with runner._home(tmp_path):
+        assert [path.name for path in tmp_path.iterdir()] == ["pages"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Generator, Sequence
@@ -90,12 +91,17 @@ def _home(output: Path | None) -> Generator[Path]:
             shutil.rmtree(home, ignore_errors=True)
 
 
+def _is_leftover(name: str) -> bool:
+    """Return whether an earlier demo has left this file. If it was interrupted, a database has files beside it."""
+    return re.sub(r"-(wal|shm|rowlock-worker-.*)$", "", name) in LEFTOVERS
+
+
 def _emptied(home: Path) -> None:
     if home.exists() and not home.is_dir():
         raise DemoError(f"--output {home} is not a directory. Pass a new or empty directory.")
     home.mkdir(parents=True, exist_ok=True)
     names = {path.name for path in home.iterdir()}
-    if others := sorted(name for name in names if name.removesuffix("-wal").removesuffix("-shm") not in LEFTOVERS):
+    if others := sorted(name for name in names if not _is_leftover(name)):
         raise DemoError(f"--output {home} has other files in it, such as {others[0]}. Pass a new or empty directory.")
     for name in names:
         path = home / name

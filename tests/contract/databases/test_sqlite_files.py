@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import re
 import sqlite3
@@ -10,15 +11,16 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, JobGroup
+from rowlock import App, Context, JobGroup
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database as Store
-from support.waiting import Signal
+from support.waiting import Signal, wait_until
 
 SQLITE = pytest.mark.databases("sqlite", reason="a file and its modes are SQLite's")
 
@@ -151,3 +153,35 @@ async def test_constant_writes_on_a_slow_disk_leave_room_for_the_application(tmp
         application = asyncio.create_task(asyncio.to_thread(save_orders))
         await asyncio.gather(*(write_constantly() for _ in range(3)))
         await application
+
+
+@SQLITE
+@pytest.mark.parametrize("name", ["shop", "my shop"])
+def test_a_transactional_job_runs_on_an_absolute_uri(database: object, tmp_path: Path, name: str) -> None:
+    # contract: E8
+    (folder := tmp_path / name).mkdir()
+    with closing(App(f"sqlite:///file:{quote(str(folder))}/shop.db?uri=true")) as app:
+
+        @app.job(max_attempts=1, timeout=5, transactional=True)
+        def book(ctx: Context) -> None: ...
+
+        app.migrate()
+        job = book.enqueue()
+        with app.worker_thread():
+            wait_until(lambda: app.jobs.get(job.id).state == "succeeded")
+
+
+@SQLITE
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="K9: it reads Linux's /proc")
+def test_a_stopped_worker_leaves_no_lock_file_and_no_descriptor(app: App, tmp_path: Path) -> None:
+    # contract: K9
+    def open_lock_files() -> list[str]:
+        targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+        return [target for target in targets if target.startswith(f"{tmp_path}/test.db-rowlock")]
+
+    for _ in range(2):
+        with app.worker_thread():
+            wait_until(open_lock_files)
+        app.run_burst()
+        assert open_lock_files() == []
+        assert list(tmp_path.glob("*rowlock*")) == []
