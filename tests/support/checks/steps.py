@@ -23,6 +23,13 @@ def an_answer_counts_on_any_day(page: Any) -> None:
         assert review.result(job.id) is True
 
 
+def both_carriers_are_asked(page: Any) -> None:
+    with TestApp(page.app) as t:
+        job = page.compare.enqueue()
+        t.drain()
+        assert page.compare.result(job.id) == ["price of post", "price of courier"]
+
+
 def the_parent_gets_the_results(page: Any) -> None:
     with TestApp(page.app) as t:
         job = page.pack.enqueue([1, 2])
