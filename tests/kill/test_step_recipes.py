@@ -389,3 +389,25 @@ def test_the_steps_after_a_restore_repeat_no_id_payment_or_parcel(recipe: Recipe
     first, repeated = recipe.effects("charge(2,")
     assert first == repeated
     assert sorted(recipe.effects(("shipping", "refunding"))) == ["shipping 1", "shipping 2", "shipping 4"]
+
+
+@slow
+@every_fault
+def test_parallel_quotes_come_back_in_order(recipe: Recipe, fault: str) -> None:
+    compare = recipe.load("steps.md").compare
+    recipe.plan(fault, "quote(courier")
+    job = compare.enqueue()
+    assert recipe.finish() == {"succeeded": 1}
+    assert compare.result(job.id) == ["price of post", "price of courier"]
+
+
+@slow
+@every_fault
+def test_a_parallel_booking_takes_its_fallback_and_a_cancel_releases_all(recipe: Recipe, fault: str) -> None:
+    job = recipe.load("sagas.md", "from trips import *").trip.enqueue()
+    recipe.plan(fault, "reserving flight")
+    recipe.until(lambda: recipe.app.jobs.explain(job.id).facts.get("signal") == "approval")
+    recipe.app.jobs.cancel(job.id)
+    assert recipe.finish() == {"cancelled": 1, "succeeded": 4}
+    assert [len(arguments(recipe, f"reserve({what}")) for what in ("flight", "hostel")] == [1, 1]
+    assert arguments(recipe, "reserve(") < arguments(recipe, "release(")

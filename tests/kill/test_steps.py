@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from support.effects import note
 from support.kill import KillKit
 from support.waiting import wait_until
 
@@ -279,3 +280,162 @@ def test_a_deadline_outlasts_a_kill(kill_kit: Callable[..., KillKit], dialect: s
     kit.start()
     wait_until(lambda: jobs.get(id).state == "cancelled", what=kit.story)
     assert (jobs.get(id).category, len(kit.effects("refund"))) == ("missed_deadline", 1)
+
+
+PARALLEL = """
+from support.effects import effects
+from support.live import time_out
+
+@jobs.job(name="refund", max_attempts=3, timeout=30)
+def refund() -> None:
+    note("refund")
+
+@jobs.job(name="booked", max_attempts=1, timeout=30, queue="booked")
+def booked() -> None: ...
+
+@jobs.job(name="order", max_attempts=2, timeout=30)
+async def order(ctx: Context, how: str) -> None:
+    async def book() -> None:
+        await booked.aenqueue()
+
+    async def charge() -> None:
+        await ahold("charging", ctx)
+        if how == "timeout" and len(effects("charging")) == 1:
+            time_out()
+            await asyncio.Event().wait()
+        if how == "replay" and not effects("fixed"):
+            raise ConnectionError
+        note("charged")
+
+    async def pay() -> None:
+        await ctx.aadd_compensation("refund", refund.prepare())
+        await ctx.atransaction("book", book)
+        await ctx.astep("charge", charge)
+
+    async def pack() -> None:
+        await ctx.astep("reserve", note, "reserved")
+        note("packing")
+        while not (effects("charged") or effects("fixed")):
+            try:
+                ctx.raise_if_stopping()
+            except BaseException:
+                note("stopped")
+                raise
+            await asyncio.sleep(0.01)
+            if how == "replay":
+                break
+        await ctx.astep("pack", note, "packed")
+
+    failure, _ = await ctx.agather(pay(), pack(), return_exceptions=True)
+    note("gathered")
+    if failure:
+        raise failure
+"""
+
+
+@pytest.mark.parametrize("how", ["shutdown", "kill", "cancel", "forced cancel", "timeout", "replay"])
+def test_parallel_branches_repeat_only_an_interrupted_step(
+    kill_kit: Callable[..., KillKit], dialect: str, how: str
+) -> None:
+    # contract: U6, U20
+    kit = kill_kit(PARALLEL, beside=True, job={"poll_ms": 20, "retry_base_ms": 20})
+    jobs, id = kit.module.app.jobs, kit.module.order.enqueue(how).id
+    worker = kit.start()
+    kit.wait_for("charging")
+    kit.wait_for("packing")
+    if how == "kill":
+        worker.kill()
+    elif how == "shutdown":
+        worker.term()
+    elif how.endswith("cancel"):
+        jobs.cancel(id, force=how == "forced cancel")
+    if how in {"shutdown", "cancel"}:
+        kit.wait_for("stopped")  # the charge ends after its sibling has stopped, and must still be saved
+    if how != "forced cancel":
+        kit.release("charging")
+    if how in {"kill", "shutdown"}:
+        worker.wait()
+        kit.start()
+    if how == "replay":
+        wait_until(lambda: jobs.get(id).state == "dead", what=kit.story)
+        note("fixed")
+        jobs.replay(id)
+    state = "cancelled" if how.endswith("cancel") else "succeeded"
+    wait_until(lambda: jobs.get(id).state == state, what=kit.story)
+    expected = {
+        "cancel": ["charged", "refund", "reserved"],
+        "forced cancel": ["reserved"],
+        "replay": ["charged", "gathered", "gathered", "packed", "reserved"],
+    }.get(how, ["charged", "gathered", "packed", "reserved"])
+    progress = {"charging", "packing", "stopped", "fixed"}
+    assert sorted(each.what for each in kit.effects() if each.what not in progress) == expected
+    assert len(jobs.list(job="booked").items) == 1
+
+
+TRIP = """
+from rowlock.errors import StepFailed
+from support.effects import effects
+
+answer = Signal[None]("answer")
+is_deployed = bool(effects("deploy"))
+
+@jobs.job(name="release", max_attempts=3, timeout=30)
+def release(id: int) -> None:
+    note(f"{id} released")
+
+@jobs.job(name="trip", max_attempts=2, timeout=30)
+async def trip(ctx: Context, is_saga: bool) -> None:
+    async def sold_out() -> None:
+        while not effects(f"{ctx.id} booking"):
+            await asyncio.sleep(0.01)
+        raise Dead("sold out")
+
+    async def book() -> None:
+        note(f"{ctx.id} booking")
+        if not (is_saga or is_deployed):
+            await asyncio.Event().wait()  # until the group cancels it
+
+    async def flight() -> None:
+        if is_saga:
+            await ctx.aadd_compensation("release", release.prepare(ctx.id))
+        await ctx.astep("flight", book)
+
+    try:
+        if is_deployed and await ctx.apatched("agather"):
+            await ctx.agather(ctx.astep("hotel", sold_out), flight())
+        else:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.astep("hotel", sold_out))
+                group.create_task(flight())
+    except* StepFailed:
+        await ctx.astep("hostel", note, f"{ctx.id} hostel")
+    await ctx.await_signal("answer", answer, timeout="1h")
+"""
+
+
+def test_a_deploy_moves_from_a_task_group_to_agather(kill_kit: Callable[..., KillKit], dialect: str) -> None:
+    # contract: U12, U23
+    kit = kill_kit(TRIP, job={"poll_ms": 20, "retry_base_ms": 20})
+    jobs, trip = kit.module.app.jobs, kit.module.trip
+
+    def answer(id: int) -> tuple[str, list[str]]:
+        wait_until(lambda: jobs.explain(id).facts.get("signal") == "answer", what=kit.story)
+        trip.signal(kit.module.answer, None, id=id)
+        wait_until(lambda: jobs.get(id).state in {"succeeded", "dead"}, what=kit.story)
+        return jobs.get(id).state, [each.what.split()[1] for each in kit.effects() if each.what.startswith(f"{id} ")]
+
+    old, old_saga = trip.enqueue(False).id, trip.enqueue(True).id
+    worker = kit.start()
+    wait_until(lambda: len(jobs.list(state="waiting").items) == 2, what=kit.story)
+    worker.term()
+    worker.wait()
+    note("deploy")
+    kit.start()
+    assert answer(old) == answer(trip.enqueue(True).id) == ("succeeded", ["booking", "hostel"])
+
+    assert answer(old_saga) == ("dead", ["booking", "hostel"])
+    assert "TaskGroup" in jobs.get(old_saga).error_summary
+    jobs.cancel(old_saga)
+    wait_until(lambda: jobs.get(old_saga).compensation == "done", what=kit.story)
+    jobs.replay(old_saga, restart=True)
+    assert answer(old_saga) == ("succeeded", ["booking", "hostel", "released", "booking", "hostel"])

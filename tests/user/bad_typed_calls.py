@@ -7,7 +7,7 @@ from typing import Any, assert_type
 from sqlalchemy.orm import Session
 
 from rowlock import App, BatchEnded, Context, Retry, Signal
-from rowlock.errors import JobFailed
+from rowlock.errors import JobFailed, StepFailed
 
 app = App(max_attempts=5, timeout="30s")
 
@@ -97,6 +97,9 @@ async def with_steps(ctx: Context) -> None:
     assert_type(ctx.children("g", (send.prepare(n) for n in range(3))), list[bool])
     assert_type(ctx.children("h", [words.prepare(1)]), list[list[str]])
     assert_type(ctx.children("i", [send.prepare(1)], return_exceptions=True), list[bool | JobFailed])
+    assert_type(await ctx.agather(ctx.apatched("o"), ctx.apatched("p")), list[bool])
+    assert_type(await ctx.agather(ctx.apatched("q"), return_exceptions=True), list[bool | StepFailed])
+    await ctx.agather([ctx.apatched("r")])  # error
     send.using(key=7).signal(approval, 1)
     send.signal(approval, "yes", id=7)  # error
     ctx.step("j", length, 1)  # error

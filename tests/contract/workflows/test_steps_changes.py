@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -278,6 +279,30 @@ def test_a_forgotten_await_is_a_step_error(shop: Shop, code: Any) -> None:  # co
     assert (end(shop, order.enqueue().id), shop.calls) == (STEP_ERROR, [])
 
 
+@pytest.mark.parametrize("how", ["return", "continue", "test", "next step", "task", "no branch"])
+def test_a_forgotten_await_of_agather_is_a_step_error(shop: Shop, how: str) -> None:  # contract: U24
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        async def pay() -> None:
+            await ctx.astep("pay", shop.note, "pay")
+
+        if how != "no branch":
+            branches.append(ctx.aadd_compensation("refund", shop.day.prepare(1)) if how == "next step" else pay())
+        gathering = ctx.agather(*branches)
+        if how == "task":
+            tasks.append(asyncio.create_task(gathering))
+        elif how == "continue":
+            ctx.continue_as_new()
+        elif how == "next step" or (how == "test" and gathering):
+            await pay()
+
+    branches, tasks = list[Any](), list[Any]()
+    assert (end(shop, id := order.enqueue().id), shop.calls) == (STEP_ERROR, [])
+    assert "ctx.agather" in shop.t.jobs.get(id).error_summary
+    for branch in branches:
+        branch.close()
+
+
 def test_a_sync_handler_cannot_go_past_an_async_wait(shop: Shop) -> None:  # contract: U24
     @shop.job()
     def order(ctx: Context) -> None:
@@ -329,6 +354,63 @@ def test_a_parallel_step_that_is_renamed_runs_again_unless_it_is_patched(shop: S
     is_deployed = True
     assert [shop.run(id) for id in ids] == ["succeeded"] * 2
     assert sorted(shop.calls) == ["charge False", "charge False", "charge True"]
+
+
+@pytest.mark.parametrize("place", ["branch", "handler", "thread"])
+def test_patched_is_false_although_a_sibling_is_back_at_the_newest_step(shop: Shop, place: str) -> None:
+    # contract: U23
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        is_deployed = "outage" in shop.calls
+        is_back, is_charged = asyncio.Event(), asyncio.Event()
+
+        def pay_on_a_thread() -> None:
+            name = "capture" if is_deployed and ctx.patched("rename") else "charge"
+            ctx.step(name, shop.note, name)
+
+        async def pay(name: str) -> None:
+            if place == "thread":
+                await asyncio.to_thread(pay_on_a_thread)
+            else:
+                await ctx.astep(name, shop.note, name)
+            is_charged.set()
+
+        async def choose_and_pay() -> None:
+            if is_deployed:
+                await is_back.wait()
+            is_new = is_deployed and place != "thread" and await ctx.apatched("rename")
+            await asyncio.create_task(pay("capture" if is_new else "charge"))
+
+        async def book() -> None:
+            if not is_deployed:
+                await is_charged.wait()
+            await ctx.astep("reserve", list)
+            is_back.set()
+            await ctx.astep("confirm", list if is_deployed else partial(shop.fail, "outage"))
+
+        booking = asyncio.create_task(book())
+        await (choose_and_pay() if place == "handler" else asyncio.create_task(choose_and_pay()))
+        await booking
+
+    assert (shop.run(order.enqueue().id, 2), shop.calls) == ("succeeded", ["charge", "outage"])
+    assert (shop.run(order.enqueue().id), shop.calls[2:]) == ("succeeded", ["capture"])
+
+
+def test_a_removed_parallel_step_does_not_make_a_later_patch_false(shop: Shop) -> None:  # contract: U23
+    @shop.job()
+    async def order(ctx: Context) -> None:
+        async def pay() -> None:
+            if await ctx.apatched("fraud check"):
+                await ctx.astep("check", shop.note, "check")
+
+        await asyncio.gather(*(ctx.astep(name, list) for name in names))
+        await ctx.asleep("trial", 1)
+        await asyncio.gather(pay(), ctx.astep("book", list))
+
+    names = ["mail", "fax"]
+    shop.run(id := order.enqueue().id)
+    names.remove("fax")
+    assert (shop.run(id), shop.calls) == ("succeeded", ["check"])
 
 
 def test_a_branch_that_outlives_a_failed_gather_and_a_wait_is_no_changed_code(shop: Shop) -> None:  # contract: U12

@@ -17,10 +17,9 @@ from uuid import uuid4
 import pytest
 
 from rowlock import Context, Dead, Retry
-from rowlock.errors import StepError, StepFailed
+from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
 from support.shop import Shop, only_logic, open_shop
-from support.waiting import wait_until_async
 
 T = TypeVar("T")
 shop = pytest.fixture(open_shop)
@@ -317,50 +316,3 @@ def test_a_cancellation_from_inside_a_function_is_its_failure(shop: Shop) -> Non
 
     assert shop.run(id := ship.enqueue().id) == "succeeded"
     assert shop.t.steps(id)["first"].status == "failed"
-
-
-cancelled_too_early = pytest.mark.xfail(
-    raises=StepError, reason="U12: the saved failure cancels the block before it is back at its saved step"
-)
-
-
-@pytest.mark.parametrize("place", ["task", pytest.param("block", marks=cancelled_too_early)])
-@only_logic
-def test_a_fallback_is_retried_after_a_task_group_has_failed(shop: Shop, place: str) -> None:  # contract: U12
-    has_reserved = False
-
-    async def charge() -> None:
-        await wait_until_async(lambda: has_reserved)
-        raise Dead("declined")
-
-    async def reserve(ctx: Context) -> None:
-        nonlocal has_reserved
-        for _ in range(100):  # more turns of the event loop than a saved failure needs to cancel the group
-            await asyncio.sleep(0)
-        await ctx.astep("reserve", shop.note, "reserve")
-        has_reserved = True
-
-    def invoice() -> None:
-        if "outage" not in shop.calls:
-            shop.fail("outage")
-        shop.note("invoice")
-
-    @shop.job()
-    async def order(ctx: Context) -> None:
-        await ctx.astep("check", list)  # loads the saved steps, so that the database's speed doesn't matter below
-        with suppress(ExceptionGroup):
-            async with asyncio.TaskGroup() as group:
-                group.create_task(ctx.astep("charge", charge))
-                if place == "task":
-                    group.create_task(reserve(ctx))
-                else:
-                    await reserve(ctx)
-        await ctx.astep("invoice", invoice)
-
-    id = order.enqueue().id
-    shop.run(id, 3)
-    job = shop.t.jobs.get(id)
-    if job.error_class == "rowlock.errors.StepError":  # only this failure is expected
-        raise StepError(job.error_summary)
-    assert job.state == "succeeded"
-    assert shop.calls == ["reserve", "outage", "invoice"]

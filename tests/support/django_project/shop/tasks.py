@@ -290,6 +290,19 @@ async def afulfil():
 
 
 @task
+async def aparallel():
+    ctx = rowlock.current_context()
+
+    async def decline():
+        raise rowlock.Dead("declined")
+
+    steps = ctx.astep("charge", decline), ctx.astep("reserve", awrite.acall, "reserved")
+    charge, _ = await ctx.agather(*steps, return_exceptions=True)
+    await ctx.asleep("rest", "1d")
+    return charge.step
+
+
+@task
 def preorder():
     ctx = rowlock.current_context()
     ctx.cancel_after("7d")
