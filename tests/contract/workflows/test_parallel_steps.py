@@ -152,6 +152,22 @@ def test_a_cancellation_ends_every_branch(shop: Shop, waits_for_it: bool) -> Non
 
 
 @only_logic
+def test_a_step_that_outlives_the_handler_can_gather_in_its_function(shop: Shop) -> None:  # contract: U6, U24
+    async def quote() -> None:
+        shop.note("begun")
+        await wait_until_async(lambda: "returns" in shop.calls)
+        shop.note("ended")
+
+    async def body(ctx: Context) -> None:
+        tasks.append(asyncio.create_task(ctx.astep("quotes", lambda: ctx.agather(quote()))))
+        await wait_until_async(lambda: shop.calls)
+        shop.note("returns")
+
+    tasks: list[Any] = []
+    assert (run(shop, body).state, shop.calls) == ("succeeded", ["begun", "returns", "ended"])
+
+
+@only_logic
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_a_wait_in_a_branch_must_run_alone(shop: Shop, is_alone: bool) -> None:  # contract: U6
     async def body(ctx: Context) -> None:
