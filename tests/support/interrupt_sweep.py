@@ -123,6 +123,12 @@ def point_of(frame: FrameType | None) -> Point:
     return tuple(stack)
 
 
+def points_of_call(shop: Shop) -> dict[Point, None]:
+    points: dict[Point, None] = {}
+    shop.run(shop.call, lambda frame: points.setdefault(point_of(frame)))
+    return points
+
+
 def interrupt(shop: Shop, point: Point) -> bool:
     """Make the call, and raise at the point. Return whether the call has got there."""
     code, instruction = point[0]
@@ -144,9 +150,8 @@ def sweep(url: str, call: str) -> dict[str, Any]:
     """Return the counts of points, and the stacks after which the next job was lost, or a next call failed."""
     observer = App(url)
     shop = Shop(url, call)
-    points: dict[Point, None] = {}
-    shop.run(shop.call, lambda frame: points.setdefault(point_of(frame)))
-    points.pop((), None)
+    again = points_of_call(shop)  # a single call can include occasional work, such as a check of its connection
+    points = [point for point in points_of_call(shop) if point and point in again]
     gc.freeze()
     found: dict[str, Any] = {"points": len(points), "reached": 0, "lost": [], "failed": []}
     for point in points:

@@ -35,7 +35,7 @@ def test_the_next_job_is_committed_after_an_exception_at_any_point(  # contract:
     done = run_python("-m", "support.interrupt_sweep", migrated_database.url, call, folder=tmp_path, timeout=850)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
-    assert found["reached"] > 0.9 * found["points"] > 100
+    assert found["reached"] > 0.9 * found["points"] > 50
     assert found["lost"] == []
     # An exception in the pool's own wait can leave its waiter in line. Later calls then fail, and lose nothing.
     assert [stack for stack in found["failed"] if "PacedPool._take" not in stack] == []
