@@ -204,3 +204,27 @@ def test_an_operator_sees_the_keys_that_a_signals_model_reads() -> None:
     cat = '{"kind": "cat", "a": str}'
     expected = f'{{"B": float, "a": Decimal | None, "pet": {cat} | {{"kind": "dog"}} | None}}'
     assert signal_type(Signal[Paid]("paid with a pet")) == expected
+
+
+@pytest.mark.parametrize(
+    ("annotation", "valid", "invalid"),
+    [
+        (Annotated[int, msgspec.Meta(gt=0)], 5, -5),
+        (Annotated[float, msgspec.Meta(le=1)], 1, 1.5),
+        (Annotated[int, msgspec.Meta(multiple_of=5)] | None, None, 7),
+        (Annotated[str, msgspec.Meta(pattern=r"^\w+$")], "a", "../../etc/passwd"),
+        (Annotated[list[int], msgspec.Meta(min_length=1)], [1], []),
+        (list[Annotated[str, msgspec.Meta(max_length=1)]], ["a"], ["a", "bc"]),
+        (Annotated[dict[str, int], msgspec.Meta(max_length=1, title="Counts")], {"a": 1}, {"a": 1, "b": 2}),
+    ],
+)
+def test_outside_json_obeys_the_constraints_of_msgspec(annotation: Any, valid: Any, invalid: Any) -> None:
+    refund: Any = msgspec.defstruct("Refund", [("a", annotation)])
+    assert codec(refund).decode(json.dumps({"a": valid})) == refund(valid)
+    with pytest.raises(CorruptPayload, match=r"\.a.*constraint") as refused:
+        codec(refund).decode(json.dumps({"a": invalid}))
+    assert "passwd" not in str(refused.value)
+    with pytest.raises(EncodeError):
+        encode(refund(invalid))
+    arguments = wire_type(refund, where="test", localns={})
+    assert arguments.decode(json.dumps({"a": invalid})) == refund(invalid), "a stored job stays readable"
