@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from rowlock.features.schedules.resolver import Resolver, SuspendReason
 from rowlock.testing import TestApp
 from rowlock.worker.registry import KnownVersions, jobs_of
 from support import ready
+from support.cli import commands
 from support.databases import SQLite
 from support.jobtable import NOON
 from support.metrics import counted
@@ -182,3 +185,22 @@ def test_a_batch_and_a_parent_refuse_a_job_of_another_database(app: App, engines
         t.drain()
         parent = app.jobs.get(id, database="default")
     assert (parent.state, parent.error_class) == (State.DEAD, "rowlock.errors.StepError")
+
+
+def test_a_command_names_the_databases_that_it_leaves_out(
+    engines: Engines, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: J13
+    app = App(databases={**engines, "telemetry": f"sqlite:///{tmp_path}/telemetry.db"})
+    app.migrate()
+    app.queues.pause("mail", database="books")
+    monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(app=app))
+    monkeypatch.setenv("ROWLOCK_APP", "shop:app")
+    partial = ["jobs list", "jobs counts", "jobs cancel --job render --yes", "queues list", "queues pause mail"]
+    with commands(capsys, tmp_path) as cli:
+        for command in [*partial, "limits list", "workers"]:
+            done = cli(*command.split(), "--json")
+            assert (done.code, done.json is not None, "leaves out books." in done.err) == (0, True, True), command
+            assert "leaves out" not in cli(*command.split(), "--database", "default").err
+        for command in ("audit", "status", "schedules list", "retention"):
+            assert "leaves out" not in cli(*command.split()).err
+        assert len(cli("audit", "--json").json["items"]) == 2
