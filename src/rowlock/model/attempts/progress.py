@@ -28,9 +28,9 @@ class Progress:
 
 def checked_progress(done: int, total: int | None, note: str | None) -> Progress:
     """Validate a progress report, and sanitize its note. Raises `ArgumentError`."""
-    check_int(done, what="ctx.progress: `done`", low=0, high=MAX_ID, error_class=ArgumentError)
+    done = check_int(done, what="ctx.progress: `done`", low=0, high=MAX_ID, error_class=ArgumentError)
     if total is not None:
-        check_int(total, what="ctx.progress: `total`", low=0, high=MAX_ID, error_class=ArgumentError)
+        total = check_int(total, what="ctx.progress: `total`", low=0, high=MAX_ID, error_class=ArgumentError)
     if note is not None and not isinstance(note, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
         raise ArgumentError(f"ctx.progress: `note` must be a str, not {short_repr(note)}.")
     return Progress(done, total, None if note is None else clean_summary(note))

@@ -22,7 +22,7 @@ from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, S
 from rowlock.errors import SettingsError
 from rowlock.model.helpers.durations import format_duration, parse_duration, whole_ms
 from rowlock.model.helpers.introspection import evaluate_field
-from rowlock.model.helpers.validation import check_text, did_you_mean
+from rowlock.model.helpers.validation import check_text, did_you_mean, plain_value
 from rowlock.model.settings.url import Url
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -191,7 +191,7 @@ def _items(node: Node) -> list[tuple[str, object]]:
     for name, _ in items:
         if not isinstance(name, str):
             node.refuse(f"an object whose keys are strings, not {type(name).__name__}")
-    return cast("list[tuple[str, object]]", items)
+    return [(cast("str", plain_value(name)), plain_value(item)) for name, item in items]
 
 
 def _read_secret(node: Node, make: type[Url]) -> Url:
