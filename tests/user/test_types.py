@@ -24,7 +24,7 @@ from support.signatures import taking
 pytestmark = pytest.mark.rest
 
 HERE = Path(__file__).parent
-GOOD = sorted(HERE.glob("good_*.py"))
+GOOD = [*sorted(HERE.glob("good_*.py")), HERE.parents[1] / "examples/articles/articles.py"]
 BAD = sorted(HERE.glob("bad_*.py"))
 Report = dict[str, dict[int, list[str]]]
 
