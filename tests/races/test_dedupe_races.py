@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Enqueued, JobGroup, State
 from rowlock.store import payload_schemas, schema
+from rowlock.store.jobs.insert import Insertion
 from support.databases import Database
 from support.races import patient
 from support.waiting import barrier, in_threads, wait_until
@@ -104,6 +105,23 @@ def test_a_concurrent_success_deduplicates_in_an_own_transaction(
         answers, keys = [charge.using(key="a").enqueue()], ["a"]
     assert answers == [Enqueued(passing.made[key], False, State.SUCCEEDED) for key in keys]
     assert [state for key, state in rows(engine) if key] == ["succeeded"] * len(passing.made)
+
+
+def test_no_worker_can_see_a_late_duplicate_before_it_is_deleted(
+    app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E5
+    Passing(engine, app, charge, monkeypatch)
+    delete = Insertion._delete
+    visible: list[tuple[str, str]] = []
+
+    def look_then_delete(insertion: Insertion, conn: sa.Connection, ids: list[int]) -> None:
+        visible.extend(rows(engine) if ids else ())
+        delete(insertion, conn, ids)
+
+    monkeypatch.setattr(Insertion, "_delete", look_then_delete)
+    assert not charge.using(key="a").enqueue().created
+    assert visible == [("a", "succeeded")]
 
 
 async def test_a_concurrent_success_deduplicates_in_a_coroutine(
