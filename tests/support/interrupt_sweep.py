@@ -22,7 +22,7 @@ from types import CodeType, FrameType
 from typing import Any
 from uuid import uuid4
 
-from rowlock import App, BatchEnded
+from rowlock import App, BatchEnded, Enqueued
 from rowlock.errors import NotFound
 
 Point = tuple[tuple[CodeType, int], ...]
@@ -60,13 +60,13 @@ class Shop:
         self.loop = asyncio.new_event_loop() if call.startswith("a") else None
         self.run(self.call)  # a first call takes other paths
 
-    def batch(self) -> None:
+    def batch(self) -> Enqueued:
         with self.app.batch(then=self.then) as batch:
-            self.mail.using(batch=batch).enqueue(1)
+            return self.mail.using(batch=batch).enqueue(1)
 
-    async def abatch(self) -> None:
+    async def abatch(self) -> Enqueued:
         async with self.app.batch(then=self.then) as batch:
-            await self.mail.using(batch=batch).aenqueue(1)
+            return await self.mail.using(batch=batch).aenqueue(1)
 
     def enqueue(self) -> Any:
         return self.mail.aenqueue(3) if self.loop else self.mail.enqueue(3)
@@ -150,15 +150,16 @@ def sweep(url: str, call: str) -> dict[str, Any]:
     """Return the counts of points, and the stacks after which the next job was lost, or a next call failed."""
     observer = App(url)
     shop = Shop(url, call)
-    again = points_of_call(shop)  # a single call can include occasional work, such as a check of its connection
-    points = [point for point in points_of_call(shop) if point and point in again]
+    usual = points_of_call(shop)  # a single call can include occasional work, such as a check of its connection
+    points = [point for point in points_of_call(shop) if point and point in usual]
     gc.freeze()
     found: dict[str, Any] = {"points": len(points), "reached": 0, "lost": [], "failed": []}
     for point in points:
         found["reached"] += interrupt(shop, point)
         try:
             observer.jobs.get(shop.run(shop.enqueue).id)
-            shop.run(shop.call)
+            if isinstance(again := shop.run(shop.call), Enqueued):  # a batch has a connection of another pool
+                observer.jobs.get(again.id)
         except Exception as error:
             found["lost" if isinstance(error, NotFound) else "failed"].append([code.co_qualname for code, _ in point])
         else:

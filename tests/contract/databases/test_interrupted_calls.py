@@ -36,16 +36,14 @@ def test_the_next_job_is_committed_after_an_exception_at_any_point(  # contract:
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found["reached"] > 0.9 * found["points"] > 50
-    assert found["lost"] == []
-    # An exception in the pool's own wait can leave its waiter in line. Later calls then fail, and lose nothing.
-    assert [stack for stack in found["failed"] if "PacedPool._take" not in stack] == []
+    assert (found["lost"], found["failed"]) == ([], [])
 
 
 @SERVERS
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("kind", [SoftTimeout, TimeoutError, ValueError, KeyboardInterrupt])
 async def test_no_call_inherits_the_transaction_of_an_interrupted_one(  # contract: K2
-    app: App, ping: Any, app_factory: Callable[..., App], kind: type[BaseException], is_async: bool
+    app: App, ping: Any, kind: type[BaseException], is_async: bool
 ) -> None:
     db = app.databases["default"]
 
