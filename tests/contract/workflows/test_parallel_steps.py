@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Context, Dead
+from rowlock import Context, Dead, Snooze
 from rowlock.errors import StepError, StepFailed
 from rowlock.testing import context
 from support.shop import Shop, only_logic, open_shop
@@ -100,7 +100,8 @@ def test_dead_in_a_branch_compensates_after_the_other_branches(shop: Shop) -> No
     [
         (StepFailed("no"), OSError(), False),
         (StepFailed("no"), OSError(), True),
-        (OSError(), Dead("fraud"), True),
+        (OSError(), Snooze(100), False),
+        (Snooze(100), Dead("fraud"), True),
         (Dead("fraud"), BaseException(), True),
     ],
 )
