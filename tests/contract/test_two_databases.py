@@ -199,8 +199,8 @@ def test_a_command_names_the_databases_that_it_leaves_out(
     with commands(capsys, tmp_path) as cli:
         for command in [*partial, "limits list", "workers"]:
             done = cli(*command.split(), "--json")
-            assert (done.code, done.json is not None, "leaves out books." in done.err) == (0, True, True), command
-            assert "leaves out" not in cli(*command.split(), "--database", "default").err
+            assert (done.code, done.json is not None, "left out: books." in done.err) == (0, True, True), command
+            assert "left out" not in cli(*command.split(), "--database", "default").err
         for command in ("audit", "status", "schedules list", "retention"):
-            assert "leaves out" not in cli(*command.split()).err
+            assert "left out" not in cli(*command.split()).err
         assert len(cli("audit", "--json").json["items"]) == 2

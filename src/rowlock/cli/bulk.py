@@ -203,7 +203,7 @@ prioritize = _build_command(
     \b
     Examples:
       rowlock jobs prioritize 42 newsroom.main:app --to 0
-      rowlock jobs prioritize --job news.publish --to 200 --yes
+      rowlock jobs prioritize --job news.publish --to 32767 --yes
     """,
 )
 rerun = _build_command(

@@ -39,6 +39,8 @@ APPROVAL, STAGE = rowlock.Signal[bool](Name.approval), rowlock.Published[str]("s
 LATER = rowlock.Backoff(3000, 3000)
 SERVERS = {"run", "web", "demo", "health", "celery move"}
 """The commands that serve, or need a server."""
+ALWAYS_EXIT_WITH_1 = {"status", "schedules forget", "jobs discard-signal"}
+"""The application has problems, but neither a schedule that it has removed nor an unread signal with the id 1."""
 
 metadata = sa.MetaData()
 
@@ -160,7 +162,7 @@ def all_commands() -> list[tuple[str, Any]]:
     return [(name, command) for name, command in found if name not in SERVERS]
 
 
-def command_lines(app: App) -> Iterator[list[str]]:
+def command_lines(app: App) -> Iterator[tuple[str, list[str]]]:
     """Yield each command with each of its subjects, as text and as JSON. The first subject also gets each switch."""
     subjects = subjects_of(app)
     for name, command in all_commands():
@@ -173,9 +175,9 @@ def command_lines(app: App) -> Iterator[list[str]]:
             lines = [[*name.split(), str(subject), *OTHER_WORDS.get(name, []), *keeps_jobs] for subject in own]
         switched = lines if name == "jobs show" else lines[:1]
         for line in [*(line + switch for line in switched for switch in switches), *lines]:
-            yield line
+            yield name, line
             if "json" in parameters:
-                yield [*line, "--json"]
+                yield name, [*line, "--json"]
 
 
 @pytest.mark.new_database
@@ -207,11 +209,15 @@ def test_every_reader_copes_with_every_feature(
             pages = crawl(client, [Target("GET", "/"), Target("GET", "/metrics")])
             for hint in re.findall(r"\$ rowlock (.*)", cli("status").out):
                 assert cli(*shlex.split(hint)).code == 0, hint
-            for line in command_lines(app):
+            refusing = {name for name, _ in all_commands()}
+            for name, line in command_lines(app):
                 result = cli(*line)
+                if result.code == 0:
+                    refusing.discard(name)
                 assert result.code in {0, 1}, (line, result.err)
                 assert not LEAK.search(result.out + result.err), (line, result)
                 assert "--json" not in line or result.code == 1 or result.json is not None
+            assert refusing == ALWAYS_EXIT_WITH_1
             for target, page in pages.items():
                 response = page or target.send(client)
                 assert response.status_code < 500, target
