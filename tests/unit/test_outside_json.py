@@ -228,3 +228,9 @@ def test_outside_json_obeys_the_constraints_of_msgspec(annotation: Any, valid: A
         encode(refund(invalid))
     arguments = wire_type(refund, where="test", localns={})
     assert arguments.decode(json.dumps({"a": invalid})) == refund(invalid), "a stored job stays readable"
+
+
+@pytest.mark.parametrize("limit", [1e6, 2**64 - 1])
+def test_a_constraint_that_msgspec_cannot_apply_refuses_no_value(limit: float) -> None:
+    refund: Any = msgspec.defstruct("Refund", [("a", Annotated[int, msgspec.Meta(le=limit)])])
+    assert codec(refund).decode('{"a": 3}') == refund(3)

@@ -202,8 +202,8 @@ def test_every_reader_copes_with_every_feature(
     with worker.worker_thread(), commands(capsys, tmp_path) as cli, visitor.client as client:
         try:
             wait_until(is_ready, what=lambda: str(app.status().databases))
-            for value in read_everything(app):
-                assert not LEAK.search(json.dumps(jsonable_encoder(value)))
+            for value in (*read_everything(app), worker.metrics(), worker.health()):
+                assert not LEAK.search(json.dumps(jsonable_encoder(value), allow_nan=False))
                 assert pickle.loads(pickle.dumps(value)) == value
 
             pages = crawl(client, [Target("GET", "/"), Target("GET", "/metrics")])

@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Literal, NamedTuple
 
 from rowlock.model.helpers.percentiles import BINS, bin_of
@@ -23,7 +24,7 @@ OTHERS = ("(other)", "(other)")
 
 
 class Bucket(NamedTuple):
-    """A histogram bucket: the number of observations of at most `le` seconds. The last bucket's `le` is infinite."""
+    """A histogram bucket: the number of observations of at most `le` seconds."""
 
     le: float
     total: int
@@ -40,7 +41,10 @@ class Sample:
     sum: float = 0.0
     """For a histogram: the total of the observations, in seconds."""
     buckets: tuple[Bucket, ...] = ()
-    """For a histogram: cumulative counts, in order of `le`."""
+    """For a histogram: cumulative counts, in order of `le`. No bucket is infinite, because JSON has no such number.
+
+    `value` also counts the observations above the last bucket.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +91,9 @@ class Histogram:
 
     def sample(self, labels: Mapping[str, str]) -> Sample:
         """Return the current counts as a sample."""
-        total = 0
-        buckets = list[Bucket]()
-        for le, count in zip((*BOUNDS_S, float("inf")), list(self.counts), strict=True):
-            total += count
-            buckets.append(Bucket(le, total))
-        return Sample(labels, total, self.sum, tuple(buckets))
+        *totals, count = accumulate(list(self.counts))
+        buckets = tuple(Bucket(le, total) for le, total in zip(BOUNDS_S, totals, strict=True))
+        return Sample(labels, count, self.sum, buckets)
 
 
 class Series:

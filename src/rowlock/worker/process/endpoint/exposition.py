@@ -63,10 +63,8 @@ def text(given: Families) -> str:
 
 
 def _histogram(name: str, sample: Sample) -> dict[str, float]:
-    buckets = {
-        _line(f"{name}_bucket", {**sample.labels, "le": "+Inf" if le == float("inf") else f"{le:g}"}): float(total)
-        for le, total in sample.buckets
-    }
+    totals = {f"{le:g}": total for le, total in sample.buckets} | {"+Inf": sample.value}
+    buckets = {_line(f"{name}_bucket", {**sample.labels, "le": le}): float(total) for le, total in totals.items()}
     return {
         **buckets,
         _line(f"{name}_sum", sample.labels): sample.sum,
