@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import ArgumentError, DatabaseBusy
+from rowlock.errors import ArgumentError, DatabaseBusy, RowlockError
 from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
@@ -44,7 +44,7 @@ GRACE = timedelta(seconds=30)
 _EnqueuedByJob = dict[Job[Any, Any], tuple[list[EnqueueRequest], list[Enqueued]]]
 
 
-class InsertError(Exception):
+class InsertError(RowlockError):
     """The database refused a job of one of these schedules, and the transaction was rolled back."""
 
     def __init__(self, names: Sequence[str]) -> None:
