@@ -103,9 +103,9 @@ class SQLite(Database):
         descriptors = Path("/proc/self/fd")
         if not descriptors.exists():  # on macOS, only the write lock can be observed
             return []
-        return [
-            f"open file {target}" for fd in descriptors.iterdir() if (target := _target(fd)).startswith(str(self.path))
-        ]
+        targets = [target for fd in descriptors.iterdir() if (target := _target(fd)).startswith(str(self.path))]
+        # A worker's lock file is no session. If the worker stops with jobs left, it stays locked until the exit (K9).
+        return [f"open file {target}" for target in targets if "-rowlock-worker-" not in target]
 
     def locked(self) -> bool:
         """Return whether any connection holds the write lock."""

@@ -112,6 +112,7 @@ def restricted_url(migrated_database: Database, engine: sa.Engine, dialect: str)
     rights = "SELECT, INSERT, UPDATE, DELETE"
     create, drop = [f"CREATE USER {user}"], [f"DROP USER {user}"]
     if dialect == "postgresql":
+        create += [f"GRANT USAGE ON SCHEMA public TO {user}"]
         create += [f"GRANT {rights} ON ALL TABLES IN SCHEMA public TO {user}"]
         create += [f"ALTER DEFAULT PRIVILEGES GRANT {rights} ON TABLES TO {user}"]
         create += [f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {user}"]
