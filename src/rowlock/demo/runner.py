@@ -37,6 +37,8 @@ def show(inputs: Sequence[Path], output: Path | None) -> int:
         from rowlock.demo.scenario import Scenario
 
         passed = Scenario(home, screen).run(read)
+        for lock_file in home.glob("newsroom.db-rowlock-worker-*"):  # the demo ends before the next heartbeat
+            lock_file.unlink(missing_ok=True)
     if output is not None:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
     return 0 if passed else 1
