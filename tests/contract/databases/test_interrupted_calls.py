@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, BatchEnded, Context
-from rowlock.errors import DatabaseBusy, EncodeError, InvalidState, NotFound, SoftTimeout
+from rowlock.errors import DatabaseBusy, DatabaseUnavailable, EncodeError, InvalidState, NotFound, SoftTimeout
 from rowlock.store.driver import fast_path
 from support.databases import Database
 from support.live import Live
@@ -51,7 +51,7 @@ async def test_no_call_inherits_the_transaction_of_an_interrupted_one(  # contra
         fast_path.execute(conn, "BEGIN", ())
         raise kind
 
-    with pytest.raises(BaseException):  # noqa: B017 - a `TimeoutError` can arrive as an outage
+    with pytest.raises((kind, DatabaseUnavailable) if kind is TimeoutError else kind):  # that can mean an outage
         await db.arun(interrupted_after_begin) if is_async else db.run(interrupted_after_begin)
     enqueued = await ping.aenqueue() if is_async else ping.enqueue()
     await app.aclose()

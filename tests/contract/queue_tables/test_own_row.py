@@ -120,8 +120,8 @@ async def test_what_a_handler_commits_to_its_row_stays(live: Live, form: str, fa
     await each_row_runs_once(live, mail)
 
 
-@pytest.mark.parametrize("form", ["advisory", "lease"])
-async def test_merging_the_instance_keeps_the_claim(live: Live, form: str) -> None:
+@pytest.mark.parametrize(("form", "crashes"), [("advisory", 0), ("advisory", 2), ("lease", 0)])
+async def test_merging_the_instance_keeps_the_claim(live: Live, form: str, crashes: int) -> None:
     # contract: Q14, Q4
     roles = ["status", "attempt", *(["token"] if form == "lease" else [])]
     mail = Queue(live, form, *roles, payload=False, extra=[sa.Column("note", sa.Text)])
@@ -141,12 +141,12 @@ async def test_merging_the_instance_keeps_the_claim(live: Live, form: str) -> No
 
     orm.registry().map_imperatively(Mail, mail.table)
     send.__annotations__["row"] = Mail
-    mail.subscribe(max_attempts=2, backoff=0.01)(send)
-    mail.add("", status="waiting")
+    mail.subscribe(max_attempts=crashes + 2, backoff=0.01)(send)
+    mail.add("", status="waiting", attempt=crashes + 1)  # a suspect's attempt is counted after its claim
     async with live.worker():
         await wait_until_async(lambda: len(live.told("settled") + live.told("lost")) >= 2)
-    assert runs == [1, 2]
-    assert [(row.status, row.note) for row in mail.rows()] == [("done", "attempt 2")]
+    assert runs == [crashes + 1, crashes + 2]
+    assert [(row.status, row.note) for row in mail.rows()] == [("done", f"attempt {crashes + 2}")]
 
 
 def test_a_handler_finishes_its_row_on_a_tests_connection(live: Live, engine: sa.Engine, form: str) -> None:
