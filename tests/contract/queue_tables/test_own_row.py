@@ -120,7 +120,7 @@ async def test_what_a_handler_commits_to_its_row_stays(live: Live, form: str, fa
     await each_row_runs_once(live, mail)
 
 
-@pytest.mark.parametrize(("form", "crashes"), [("advisory", 0), ("advisory", 2), ("lease", 0)])
+@pytest.mark.parametrize(("form", "crashes"), [("advisory", 2), ("advisory", 0), ("lease", 0)])
 async def test_merging_the_instance_keeps_the_claim(live: Live, form: str, crashes: int) -> None:
     # contract: Q14, Q4
     roles = ["status", "attempt", *(["token"] if form == "lease" else [])]
