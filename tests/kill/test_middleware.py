@@ -104,6 +104,7 @@ def test_the_middleware_of_a_factory_runs_in_the_handler_process(kill_kit: Any, 
 def test_a_process_that_lacks_middleware_runs_no_handler(kill_kit: Any, engine: sa.Engine) -> None:
     after = """
     from contextlib import nullcontext
+    from rowlock.worker.runtime import this_process
     if not this_process.is_handler_process():
         app.middleware(nullcontext)
     """
