@@ -18,6 +18,8 @@ from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 NOW = datetime(2027, 3, 1, 12, tzinfo=UTC)
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC).replace(tzinfo=None)
+"""A time that has expired by the real clock, too."""
 
 
 def stamp(engine: sa.Engine, ago: timedelta, column: sa.Column[Any]) -> datetime:
@@ -25,6 +27,16 @@ def stamp(engine: sa.Engine, ago: timedelta, column: sa.Column[Any]) -> datetime
     at = NOW - ago
     aware = getattr(column.type, "timezone", False) and engine.dialect.name == "postgresql"
     return at if aware else at.replace(tzinfo=None)
+
+
+def text_type(engine: sa.Engine, *, ignores_case: bool) -> sa.String:
+    """Return a type of short texts. If it `ignores_case`, the server takes "a" and "A" for equal."""
+    collations = {"sqlite": ("BINARY", "NOCASE"), "postgresql": ("C", "no_case")}
+    if engine.name == "postgresql" and ignores_case:
+        with engine.begin() as conn:
+            options = "provider = icu, locale = 'und-u-ks-level2', deterministic = false"
+            conn.exec_driver_sql(f"CREATE COLLATION IF NOT EXISTS no_case ({options})")
+    return sa.String(5, collation=collations.get(engine.name, ("utf8mb4_bin", "utf8mb4_general_ci"))[ignores_case])
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +12,11 @@ import sqlalchemy as sa
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 
-from rowlock import Context, Dead, Drop, Retry
+from rowlock import Context, Dead, Drop, Lifecycle, Retention, Retry
 from rowlock.errors import DeclarationError, UnsupportedDatabase
 from rowlock.flask import Rowlock
 from support.databases import Database
+from support.rows import LONG_AGO, sweep_once
 from support.waiting import wait_until
 
 db = SQLAlchemy()
@@ -23,6 +24,11 @@ db = SQLAlchemy()
 
 class Note(db.Model):
     id = db.Column(db.Integer, primary_key=True, autoincrement=False)
+
+
+class Upload(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    created_at = db.Column(db.DateTime)
 
 
 class Site:
@@ -84,6 +90,26 @@ def test_a_dead_listener_can_use_the_session(site: Site, database: Database) -> 
     site.jobs.run_burst()
     with app.app_context():
         assert db.session.get(Note, 7) is not None
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("has_own_context", [False, True])
+def test_a_retention_guard_can_use_the_session(site: Site, database: Database, has_own_context: bool) -> None:
+    # contract: N6
+    app = site.create_app(database.sync_url)
+    site.jobs.lifecycle(Upload, Lifecycle("transient", retention=Retention("30d")))
+
+    @site.jobs.retention_guard(Upload)
+    def spare_noted(rows: Any) -> list[Any]:
+        with app.app_context() if has_own_context else nullcontext():
+            return [row for row in rows if db.session.get(Note, row.id) is None]
+
+    with app.app_context():
+        db.session.add_all([Note(id=2), *(Upload(id=id_, created_at=LONG_AGO) for id_ in (1, 2, 3))])
+        db.session.commit()
+    assert sweep_once(site.jobs).errors == ()
+    with app.app_context():
+        assert db.session.scalars(db.select(Upload.id)).all() == [2]
 
 
 @pytest.mark.rest

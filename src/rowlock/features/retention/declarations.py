@@ -46,7 +46,7 @@ class RetentionDeclarations:
 
         Raises:
             DeclarationError: The table is declared already, lacks a column, or would keep its rows for less time than a
-                `retention_floor` asks for.
+                `retention_floor` asks for. Or an archive's `keep` contradicts another rule for that archive.
         """
         self._lifecycles.declare(table, lifecycle, database)
 
@@ -70,7 +70,7 @@ class RetentionDeclarations:
 
         It gets at most 500 SQLAlchemy rows that no other row keeps, and returns those that may be deleted. It runs on
         a thread of Rowlock's, for up to 10 minutes, and may first clean up outside of the database. It can be called
-        twice for the same row.
+        twice for the same row. Under Flask or Django it can use their ORM, but must commit what it writes.
 
         With several guards, each gets the rows that the one before has returned. If a guard raises, or returns anything
         else, the whole batch stays.
