@@ -23,8 +23,8 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --init --shm-size=6g # tests kill process trees, and keep throw-away servers in /dev/shm
-    # On two cores, `rest` takes 10 to 20 minutes. Installing the packages, MySQL and .venv takes a few more.
-    timeout-minutes: 45
+    # On two cores, `rest` takes 20 to 40 minutes. Installing the packages, MySQL and .venv takes a few more.
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
