@@ -216,7 +216,8 @@ def test_every_reader_copes_with_every_feature(
                     refusing.discard(name)
                 assert result.code in {0, 1}, (line, result.err)
                 assert not LEAK.search(result.out + result.err), (line, result)
-                assert "--json" not in line or result.code == 1 or result.json is not None
+                is_refused = result.code == 1 and not result.out  # `status` exits with 1, too, but prints its report
+                assert "--json" not in line or is_refused or result.json is not None
             assert refusing == ALWAYS_EXIT_WITH_1
             for target, page in pages.items():
                 response = page or target.send(client)
