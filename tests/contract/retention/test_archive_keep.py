@@ -61,14 +61,15 @@ def declare(*rules: Rule) -> None:
         (archived_by_ttl(LOGIN), "200 d after ends"),
         (own(Lifecycle("record")), "forever"),
         (own(Lifecycle("audit", retention=Retention("200d"))), "for 200 d"),
-        (own(Lifecycle("audit", archive=Archive(COLD, "300d"))), "for 300 d"),
+        (own(Lifecycle("audit", archive=Archive(COLD, "100d"))), "forever"),
+        (own(Lifecycle("audit", archive=Archive(COLD, "100d", keep="300d"))), "for 300 d"),
         (floor("201d"), "201 d"),
     ],
 )
 def test_a_contradiction_is_refused_with_both_rules(rule: Rule, words: str, order: int) -> None:  # contract: N4
     with pytest.raises(DeclarationError, match=words) as refusal:
         declare(*[archived(MAIL, "200d"), rule][::order])
-    assert "200 d" in str(refusal.value)
+    assert "'mail' has a `keep` of 200 d" in str(refusal.value)
 
 
 @pytest.mark.parametrize("order", [1, -1])

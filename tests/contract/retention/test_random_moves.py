@@ -45,10 +45,10 @@ class Tables:
         self.ignores_case = random.random() < 0.4
         self.lives = [self._create(f"live{n}", source, self.key) for n in range(random.choice([1, 1, 2]))]
         extras = [sa.Column("note", sa.String(5), default="old")] if random.random() < 0.25 else []
-        self.old = self._create("old", target, random.choice([self.key, []]), *extras)
+        self.old = self._create("archived", target, random.choice([self.key, []]), *extras)
 
     def _create(self, name: str, engine: sa.Engine, key: list[str], *extras: sa.Column[Any]) -> sa.Table:
-        text = text_type(engine, ignores_case=name == "old" and self.ignores_case)
+        text = text_type(engine, ignores_case=name == "archived" and self.ignores_case)
         id_type = {"number": sa.Integer, "text": text, "uuid": sa.Uuid}[self.id_type]
         types = {"id": id_type, "part": text, "created_at": MICROS, **DATA}
         columns = [sa.Column(each, types[each], primary_key=each in key, autoincrement=False) for each in types]
@@ -115,12 +115,12 @@ class Died(Exception):
 
 @contextmanager
 def interrupted(steps: int) -> Iterator[None]:
-    """Let nothing reach a database after this many of a move's statements and commits, as if the process had died."""
+    """Cut off the databases, as if the process had died, this many statements and commits after a move has begun."""
     taken = 0
 
     def count_step(conn: sa.Connection, _cursor: Any = None, statement: str = "COMMIT", *_: Any) -> None:
         nonlocal taken
-        if (taken or "live" in statement) and not statement.startswith(("SET", "ROLLBACK")):
+        if (taken or "FROM archived" in statement) and not statement.startswith(("SET", "ROLLBACK")):
             taken += 1
             if taken > steps:
                 conn.connection.rollback()
@@ -151,19 +151,24 @@ def checked(tables: Tables) -> Iterator[None]:
     assert all(row in live and archived[row] == archived_before[row] for row in young), "a row has moved early"
 
 
-def run_case(seed: int, pairs: list[tuple[sa.Engine, sa.Engine]]) -> None:
+def run_case(seed: int, pairs: list[tuple[sa.Engine, sa.Engine]]) -> int:
+    """Check one case. Return how many copies its interruptions have left behind."""
     print("seed", seed)
     random = Random(seed)
     source, target = random.choice(pairs)
     tables = Tables(random, source, target)
     engines: Any = {"default": source} if source is target else {"default": source, "old": target}
+    leftovers = 0
     with closing(App(databases=engines)) as app, TestApp(app, engine=engines, now=NOW) as t:
         for live in tables.lives:
             app.lifecycle(live, Lifecycle("audit", archive=Archive(tables.old, "30d", database=[*engines][-1])))
         for _ in range(4):
             tables.act_as_users()
-            with checked(tables), interrupted(random.randrange(5, 30)):
+            earlier = tables.archived_rows()
+            with checked(tables), interrupted(random.randrange(12)):
                 t.sweep()
+            live_rows = tables.live_rows()
+            leftovers += sum(row in live_rows and row not in earlier for row in tables.archived_rows())
         with checked(tables):
             errors = t.sweep().errors
     archived = tables.archived_rows()
@@ -172,17 +177,18 @@ def run_case(seed: int, pairs: list[tuple[sa.Engine, sa.Engine]]) -> None:
             assert errors, "a due row stays without a report"
             rivals = {as_text(each) for each in archived if tables.key_of(each) == tables.key_of(row)}
             assert rivals - {as_text(row)}, "a due row stays without a conflict"
+    return leftovers
 
 
 @pytest.fixture(params=["one database", "two databases"])
-def run(request: pytest.FixtureRequest, engine: sa.Engine, tmp_path: Path) -> Iterator[Callable[[range], object]]:
+def run(request: pytest.FixtureRequest, engine: sa.Engine, tmp_path: Path) -> Iterator[Callable[[range], int]]:
     """Run the cases of some seeds. A second database is a SQLite file, or another name for the server's."""
     own, alias = (engine_in("UTC", engine.url, pooled=True) for _ in range(2))
     file = sa.create_engine(f"sqlite:///{tmp_path / 'other.db'}")
     pairs = [(own, file), (file, own)] if engine.name == "sqlite" else [(own, file), (file, own), (own, alias)]
     if request.param == "one database":
         pairs = [(own, own)]
-    yield lambda seeds: [run_case(FIRST_SEED + seed, pairs) for seed in seeds]
+    yield lambda seeds: sum(run_case(FIRST_SEED + seed, pairs) for seed in seeds)
     for each in (own, alias, file):
         each.dispose()
 
@@ -190,19 +196,20 @@ def run(request: pytest.FixtureRequest, engine: sa.Engine, tmp_path: Path) -> It
 @pytest.mark.rest
 @pytest.mark.sql
 @pytest.mark.parametrize("run", ["one database"], indirect=True)
-def test_a_few_moves_within_a_database(run: Callable[[range], object]) -> None:  # contract: N7
+def test_a_few_moves_within_a_database(run: Callable[[range], int]) -> None:  # contract: N7
     run(range(4))
 
 
 @pytest.mark.rest
 @pytest.mark.sql
 @pytest.mark.parametrize("run", ["two databases"], indirect=True)
-def test_a_few_moves_between_databases(run: Callable[[range], object]) -> None:  # contract: N7
-    run(range(6))
+def test_a_few_moves_between_databases(run: Callable[[range], int]) -> None:  # contract: N7
+    leftovers = run(range(6))
+    assert leftovers > 0, "no interruption came between a copy and its DELETE"
 
 
 @pytest.mark.slow
 @pytest.mark.sql("postgresql", "mariadb", "mysql")
 @pytest.mark.timeout(1_800)
-def test_many_moves(run: Callable[[range], object]) -> None:  # contract: N7
+def test_many_moves(run: Callable[[range], int]) -> None:  # contract: N7
     run(range(100, 150))

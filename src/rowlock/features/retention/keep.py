@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rowlock.errors import DeclarationError
-from rowlock.features.retention.lifecycle import Lifecycle, Retention
+from rowlock.features.retention.lifecycle import Lifecycle, Retention, refuse_below_floor
+from rowlock.features.retention.reports import MinimumRetention
 from rowlock.features.retention.tables import SweptTable, key_columns_of
 from rowlock.model.helpers.durations import format_duration
 
@@ -33,12 +36,14 @@ def refuse_contradicting_keep(source: SweptTable, other: SweptTable, *, what: st
     if archive is None or archive.keep is None:
         return
     has_two_rules = f"{what}: the archive {archive.table.fullname!r} has two rules. {_describe_keep(source)}"
-    is_the_archive = (other.database, other.name) == archive.place
-    is_shorter = other.window is not None and other.window < archive.keep  # it may delete some of the rows early
-    if is_the_archive and not is_shorter:
-        raise DeclarationError(
-            f"{has_two_rules} Its own lifecycle keeps rows {_describe_window(other)}. Remove `keep`, or that lifecycle."
-        )
+    if (other.database, other.name) == archive.place:
+        # A shorter lifecycle may delete some of the rows early. If it moves them on, their next `keep` counts.
+        lifetime = other.window if other.archive is None else other.archive.keep
+        if lifetime is None or lifetime >= archive.keep:
+            how_long = "forever" if lifetime is None else f"for {format_duration(lifetime)}"
+            raise DeclarationError(
+                f"{has_two_rules} The archive's own lifecycle keeps rows {how_long}. Remove `keep`, or that lifecycle."
+            )
     if other.archive is None or other.archive.place != archive.place:
         return
     if other.archive.keep != archive.keep or _would_count_from_another_column(source, other):
@@ -46,6 +51,15 @@ def refuse_contradicting_keep(source: SweptTable, other: SweptTable, *, what: st
             f"{has_two_rules} {_describe_keep(other)} A `keep` applies to the whole archive. Give each table its own "
             "archive, or both the same `keep` and time column."
         )
+
+
+def refuse_keep_below_floor(source: SweptTable, floors: Iterable[MinimumRetention]) -> None:
+    """Raise `DeclarationError` if the `keep` of `source` is shorter than one of its archive's `floors`."""
+    assert source.archive is not None
+    try:
+        refuse_below_floor(source.archive.table.fullname, source.archive.keep, floors)
+    except DeclarationError as refusal:
+        raise DeclarationError(f"{_describe_keep(source)} {refusal}") from None
 
 
 def _would_count_from_another_column(source: SweptTable, other: SweptTable) -> bool:
@@ -64,7 +78,3 @@ def _describe_keep(source: SweptTable) -> str:
     return (
         f"Table {source.name!r} has a `keep` of {format_duration(source.archive.keep)} after {source.time_column.name}."
     )
-
-
-def _describe_window(table: SweptTable) -> str:
-    return "forever" if table.window is None else f"for {format_duration(table.window)}"
