@@ -48,8 +48,8 @@ def refuse_contradicting_keep(source: SweptTable, other: SweptTable, *, what: st
         return
     if other.archive.keep != archive.keep or _would_count_from_another_column(source, other):
         raise DeclarationError(
-            f"{has_two_rules} {_describe_keep(other)} A `keep` applies to the whole archive. Give each table its own "
-            "archive, or both the same `keep` and time column."
+            f"{has_two_rules} {_describe_keep(other)} A `keep` applies to the whole archive. Use the same `keep` and "
+            "time column for both tables. Or give one its own archive, and first move its archived rows there."
         )
 
 
