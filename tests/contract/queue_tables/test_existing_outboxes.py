@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from enum import Enum, IntEnum
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
 
 from rowlock import App, Dead, Lease, QueueTable
 from rowlock.errors import DeclarationError, StartRefused
 from support.databases import Database
 from support.live import Live
-from support.queue_tables import FORMS, Instant, Queue, skip_missing
+from support.queue_tables import FORMS, Hand, Instant, Queue, skip_missing
 
 pytestmark = pytest.mark.sql
 
@@ -37,17 +39,68 @@ def publish(body: str) -> Dead | None:
     return Dead("torn") if body == "torn" else None
 
 
+Step = IntEnum("Step", "new running done dead")
+Phase = Enum("Phase", "new done")
+
+
+class Coded(sa.TypeDecorator[Any]):
+    """A custom type that stores each of its values as a code."""
+
+    impl = sa.SmallInteger
+    cache_ok = True
+
+    def __init__(self, *codes: tuple[Any, Any]) -> None:
+        super().__init__()
+        self.codes = codes
+
+    def process_bind_param(self, value: Any, dialect: Any) -> Any:
+        return dict(self.codes)[value]
+
+    def process_result_value(self, value: Any, dialect: Any) -> Any:
+        return {code: each for each, code in self.codes}[value]
+
+
+class Letter(Coded):
+    impl = sa.String(1)
+    cache_ok = True
+
+
+FLAGS: dict[str, tuple[Any, Any, Any]] = {  # the type, waiting and done
+    "boolean": (sa.Boolean, False, True),
+    "smallint": (sa.SmallInteger, 0, 1),
+    "inverted": (sa.Integer, 1, 0),
+    "numeric": (sa.Numeric(1, 0, asdecimal=False), 0, 1),
+    "members": (sa.Integer, Step.new, Step.done),
+    "custom IntEnum": (Coded((Step.new, 0), (Step.done, 1)), Step.new, Step.done),
+    "custom Enum": (Coded((Phase.new, 0), (Phase.done, 1)), Phase.new, Phase.done),
+    "custom letter": (Letter((False, "N"), (True, "Y")), False, True),
+}
+
+
 @pytest.mark.parametrize("has_dead_letter", [True, False])
-def test_a_boolean_status_needs_only_waiting_and_done(live: Live, form: str, has_dead_letter: bool) -> None:
+@pytest.mark.parametrize("flag", FLAGS)
+def test_a_flag_needs_only_waiting_and_done(live: Live, form: str, flag: str, has_dead_letter: bool) -> None:
     # contract: Q12
-    outbox = Queue(live, form, "status", "attempt", "run_at", **FLAG)
+    check_flag(live, form, *FLAGS[flag], has_dead_letter=has_dead_letter)
+
+
+@pytest.mark.core  # also with the lowest SQLAlchemy, whose BIT has no `python_type`
+@pytest.mark.databases("mariadb", "mysql", reason="Q12: only their BIT is a number")
+@pytest.mark.parametrize(("waiting", "done"), [(0, 1), (False, True)])
+def test_a_bit_is_a_flag(live: Live, form: str, waiting: int, done: int) -> None:  # contract: Q12
+    check_flag(live, form, mysql.BIT(1), waiting, done, has_dead_letter=True)
+
+
+def check_flag(live: Live, form: str, kind: Any, waiting: Any, done: Any, *, has_dead_letter: bool) -> None:
+    words = {"waiting": waiting, "done": done}
+    outbox = Queue(live, form, "status", "attempt", "run_at", types={"status": kind}, words=words)
     letters = outbox.letters()
     options = {"max_attempts": 3, "dead_letter": letters} if has_dead_letter else {}
     outbox.subscribe(backoff=300, **options)(publish)
-    outbox.add("paid", "torn", status=False)
+    outbox.add("paid", "torn", status=waiting)
     live.app.run_burst()
     rows = [(row.body, row.status) for row in outbox.rows() + outbox.rows(letters)]
-    assert rows == [("paid", True), ("torn", False)], "a failed row never looks published"
+    assert rows == [("paid", done), ("torn", waiting)], "a failed row never looks published"
     assert outbox.bodies(letters) == ["torn"] * has_dead_letter
     assert live.app.status().databases[0].dead == has_dead_letter
 
@@ -57,6 +110,72 @@ def test_a_boolean_status_refuses_what_it_cannot_store(live: Live) -> None:  # c
         Queue(live, "lease", "status", types=FLAG["types"])
     with pytest.raises(DeclarationError, match="needs a place"):
         Queue(live, "lease", "status", "attempt", **FLAG).subscribe(max_attempts=3)(publish)
+
+
+@pytest.mark.parametrize(
+    ("kind", "words", "reason"),
+    [
+        (sa.Text, {"waiting": None, "done": "sent"}, "waiting can't be None"),
+        (sa.Boolean, {"waiting": None, "done": True}, "waiting can't be None"),
+        (mysql.BIT(1), {"waiting": 0}, "both waiting and done"),
+        (sa.Numeric(1), {"done": 1}, "both waiting and done"),
+    ],
+)
+def test_a_status_without_a_needed_value_is_refused(kind: Any, words: Any, reason: str) -> None:  # contract: Q12
+    outbox = sa.Table("outbox", sa.MetaData(), sa.Column("id", sa.Integer), sa.Column("state", kind))
+    with pytest.raises(DeclarationError, match=reason):
+        QueueTable(outbox, id="id", status="state", status_words=words)
+
+
+@pytest.mark.parametrize(
+    ("kind", "words", "expected"),
+    [
+        (sa.String(10), {"waiting": "new"}, ["running", "done", "dead"]),
+        (sa.Enum(Step, native_enum=False), {"waiting": Step.new}, [Step.running, Step.done, Step.dead]),
+        (sa.Integer, {"waiting": 0, "running": 1, "done": 2, "dead": -1}, [1, 2, -1]),
+        (sa.Boolean, {"waiting": False, "running": None, "done": True, "dead": None}, [False, True, False]),
+    ],
+    ids=["text", "members", "numbers", "flag"],
+)
+def test_a_status_keeps_its_default_words(live: Live, kind: Any, words: Any, expected: list[Any]) -> None:
+    # contract: Q12
+    outbox = Queue(live, "lease", "status", "token", types={"status": kind, "token": sa.String(8)}, words=words)
+    while_running = []
+
+    @outbox.subscribe(backoff=300)
+    def send(body: str) -> Dead | None:
+        if body == "paid":
+            while_running.append(outbox.rows()[0].status)
+        return publish(body)
+
+    outbox.add("paid", "torn", status=words["waiting"])
+    live.app.run_burst()
+    assert while_running + [row.status for row in outbox.rows()] == expected
+
+
+@pytest.mark.parametrize("form", FORMS[1:])
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_a_rejected_status_names_its_remedy(
+    live: Live, form: str, follows_advice: bool, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: Q12
+    words = {"waiting": "new", "done": "sent", "dead": "failed"} | ({"running": "new"} if follows_advice else {})
+    check: Any = sa.CheckConstraint("status IN ('new', 'sent', 'failed')")
+    outbox = Queue(live, form, "status", words=words, extra=[check])
+    outbox.subscribe()(publish)
+    outbox.add("paid", status="new")
+    live.app.run_burst()
+    assert outbox.rows()[0].status == ("sent" if follows_advice else "new")
+    assert any("status_words" in each and "'running': 'running'" in each for each in caplog.messages) != follows_advice
+
+
+@pytest.mark.sql("postgresql", "mariadb")
+@pytest.mark.parametrize("kind", [sa.Uuid(), sa.Uuid(as_uuid=False), sa.Uuid(native_uuid=False), sa.String(36)])
+def test_each_token_is_a_valid_uuid(live: Live, kind: Any) -> None:  # contract: Q8
+    outbox = Queue(live, "lease", "token", types={"token": kind})
+    outbox.add(*"abcdefgh")
+    with Hand(outbox) as hand:
+        assert all(hand.take() for _ in range(8))
+    assert [UUID(str(row.token)).version for row in outbox.rows()] == [4] * 8
 
 
 def table(name: str = "outbox", *not_null: str) -> sa.Table:
