@@ -180,6 +180,37 @@ def test_a_handler_that_holds_the_gil_keeps_the_default_lease(kill_kit, engine: 
 
 
 # contract: L4
+@SERVERS
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize(
+    ("lease", "calls"),
+    [(30, [(0.6, 3.3), (26.5, 1)]), (9, [(held, 1.3) for held in (0.6, 0.6, 4, 0.6, 0.6, 0.6, 4)])],
+    ids=["a long call after a short one", "many calls"],
+)
+def test_early_renewals_keep_a_lease_through_stalls(
+    kill_kit, engine: sa.Engine, lease: int, calls: list[tuple[float, float]]
+) -> None:
+    kit = kill_kit(
+        f"""
+    import ctypes
+
+    @jobs.job(name="parse", max_attempts=1, timeout=120, lease={lease})
+    def parse(ctx: Context) -> None:
+        time.sleep(0.5)
+        for held_s, pause_s in {calls}:
+            ctypes.PyDLL(None).usleep(round(held_s * 1e6))    # holds the GIL
+            time.sleep(pause_s)
+    """
+    )
+    kit.module.parse.enqueue()
+    kit.start()
+    table = Table(engine)
+    table.wait(lambda rows: rows[0].finished_at, 90, kit.story)
+    assert table.one("parse").state == "succeeded"
+
+
+# contract: L4
 @pytest.mark.usefixtures("database")
 def test_a_call_that_holds_the_gil_for_a_whole_lease_is_named_in_the_log(kill_kit) -> None:
     kit = kill_kit(HOLDS_THE_GIL.format(lease=4, seconds=1, call_ms=6_000))

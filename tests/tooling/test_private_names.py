@@ -26,6 +26,7 @@ PRIVATE = {
     "sqlalchemy.engine:AdaptedConnection": "_connection",
     "sqlalchemy.engine:Connection": "_handle_dbapi_exception _has_events",
     "sqlalchemy.engine:Engine": "_has_events",
+    "sqlalchemy.engine.default:DefaultDialect": "_on_connect_isolation_level",
     "sqlalchemy.orm:Session": "_close_impl _merge",
     "sqlalchemy.pool:Pool": "_create_connection _creator _dialect _dispatch _do_get _do_return_conn _invalidate"
     " _pre_ping _recycle _reset_on_return",

@@ -184,6 +184,36 @@ def test_the_session_of_a_transactional_job_commits_with_it(
         assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
 
 
+@pytest.mark.core
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C7: SQLite has one writer")
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_the_session_warns_of_a_dropped_isolation_level(
+    site: Site, database: Database, caplog: pytest.LogCaptureFixture, follows_advice: bool
+) -> None:  # contract: C7
+    levels = []
+
+    @site.jobs.job(transactional=True)
+    def read() -> None:
+        levels.append(db.session.connection().get_isolation_level())
+
+    site.apps.append(app := Flask("strict"))
+    app.config["SQLALCHEMY_DATABASE_URI"] = database.sync_url
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"isolation_level": "SERIALIZABLE"}
+    db.init_app(app)
+    with app.app_context():
+        if follows_advice:
+            app.config["ROWLOCK_DATABASE_URL"] = db.engine.execution_options(isolation_level="READ COMMITTED")
+        site.jobs.init_app(app)
+        site.jobs.migrate()
+        read.enqueue_many([None] * 2)
+        db.session.commit()
+        site.jobs.run_burst()
+        assert levels == ["READ COMMITTED"] * 2
+        assert db.session.connection().get_isolation_level() == "SERIALIZABLE"
+    assert sum("isolation level" in message for message in caplog.messages) == (not follows_advice)
+
+
 def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site, database: Database) -> None:
     # contract: U4
     @site.jobs.job
