@@ -131,6 +131,12 @@ def begin_drain(site: Site) -> Worker:
     return worker
 
 
+def wait_for_renewal(database: Database, job: str) -> None:
+    query = f"SELECT lease_expires_at FROM rowlock_job WHERE job = '{job}'"
+    before = column(database, query)
+    wait_until(lambda: time.sleep(0.03) or column(database, query) != before)
+
+
 @pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
 def test_a_kill_during_the_drain_uses_no_attempt(database: Database, driver: str, tmp_path: Path) -> None:
     # contract: M6, G2
@@ -157,7 +163,13 @@ def test_a_shutdown_lets_a_task_with_a_snapshot_commit(database: Database, optio
     # contract: M6, G2
     with Site(tmp_path, database.url, "psycopg", f"import psycopg; DB['OPTIONS'] = {{{option}}}") as site:
         worker = begin_drain(site)
-        assert wait_until(lambda: column(database, MARKED)) == ["shop.tasks.export"]
+        wait_until(lambda: column(database, MARKED))
+        worker.pause()  # after a stall, the worker renews early
+        time.sleep(0.7)
+        worker.resume()
+        for _ in range(2):
+            wait_for_renewal(database, "shop.tasks.export")
+        assert column(database, MARKED) == ["shop.tasks.export"]
         (site.folder / "over").touch()
         assert worker.wait() == 0
         assert column(database, "SELECT state FROM rowlock_job") == ["succeeded"] * 2
