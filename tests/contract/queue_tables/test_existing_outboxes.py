@@ -86,6 +86,7 @@ def test_a_flag_needs_only_waiting_and_done(live: Live, form: str, flag: str, ha
 
 @pytest.mark.core  # also with the lowest SQLAlchemy, whose BIT has no `python_type`
 @pytest.mark.databases("mariadb", "mysql", reason="Q12: only their BIT is a number")
+@pytest.mark.filterwarnings("ignore:Type object .*BIT.* OperatorClass")  # SQLAlchemy 2.1, at any comparison of a BIT
 @pytest.mark.parametrize(("waiting", "done"), [(0, 1), (False, True)])
 def test_a_bit_is_a_flag(live: Live, form: str, waiting: int, done: int) -> None:  # contract: Q12
     check_flag(live, form, mysql.BIT(1), waiting, done, has_dead_letter=True)
