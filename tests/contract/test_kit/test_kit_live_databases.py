@@ -1,0 +1,126 @@
+"""`TestApp(engine=…)` deletes jobs. It says so wherever it is recommended, and spares a database in use (X1)."""
+
+from __future__ import annotations
+
+import ast
+import signal
+from collections.abc import Callable
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+import time_machine
+from sqlalchemy.orm import Session
+
+from rowlock import App, testing
+from rowlock.errors import KitError, WrongDatabase
+from rowlock.store import schema, workers
+from rowlock.testing import TestApp
+from rowlock.worker.runtime import this_process
+from support.kill import KillKit
+from support.waiting import wait_until
+
+REMIND = """
+@jobs.job(name="remind", max_attempts=1, timeout=30)
+def remind() -> None: ...
+"""
+
+
+def write_heartbeat(app: App, worker: str, *, age: timedelta = timedelta(0)) -> None:
+    db = app.databases["default"]
+    db.run(workers.write_alive, worker, "0.1", {"default": 1})
+    db.run(lambda conn, _: conn.execute(schema.worker.update().values(seen_at=datetime.now(UTC) - age)))
+
+
+def stored_ids(app: App) -> list[int]:
+    return [job.id for job in app.jobs.list().items]
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
+def test_a_database_is_refused_until_its_worker_ends(kill_kit: Callable[..., KillKit], end: signal.Signals) -> None:
+    # contract: X1
+    kit = kill_kit(REMIND, beside=True)
+    app = kit.module.app
+    real = kit.module.remind.using(delay="1d").enqueue()
+    worker = kit.start()
+    wait_until(app.workers.list)
+    with pytest.raises(KitError, match=f":{worker.pid}-"), TestApp(app, engine=kit.url):
+        pass
+    assert stored_ids(app) == [real.id]
+
+    worker.signal(end)
+    worker.wait()
+    with TestApp(app, engine=kit.url):
+        assert stored_ids(app) == []
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("today", ["2099-01-01", "1999-01-01"])
+def test_the_tests_clock_neither_hides_nor_revives_a_worker(app: App, ping: Any, engine: sa.Engine, today: str) -> None:
+    # contract: X1
+    real = ping.enqueue()
+    write_heartbeat(app, "elsewhere:1-a", age=timedelta(seconds=90))
+    with time_machine.travel(today), pytest.raises(KitError, match="elsewhere:1-a"), TestApp(app, engine=engine):
+        pass
+    assert stored_ids(app) == [real.id]
+
+    write_heartbeat(app, "elsewhere:1-a", age=timedelta(seconds=155))
+    with time_machine.travel(today), TestApp(app, engine=engine):
+        assert stored_ids(app) == []
+
+
+def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: X1
+    real = ping.enqueue()
+    write_heartbeat(app, "elsewhere:1-a")
+    with engine.connect() as connection, TestApp(app, connection=connection) as t:
+        ping.enqueue()
+        assert t.drain() == 1
+    assert stored_ids(app) == [real.id]
+
+
+def test_a_worker_in_the_tests_own_process_does_not_count(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: X1
+    ping.enqueue()
+    write_heartbeat(app, this_process.name())
+    with TestApp(app, engine=engine):
+        assert stored_ids(app) == []
+
+
+def test_a_refusal_empties_no_other_database(app: App, ping: Any, engine: sa.Engine, tmp_path: Path) -> None:
+    # contract: X1
+    leftover = ping.enqueue()
+    live_url = f"sqlite:///{tmp_path}/live.db"
+    with closing(App(live_url)) as live:
+        live.migrate()
+        write_heartbeat(live, "elsewhere:1-a")
+    both = App(engine, databases={"live": live_url})
+    with pytest.raises(KitError, match=r"live\.db"), TestApp(both, engine={"default": engine, "live": live_url}):
+        pass
+    assert stored_ids(app) == [leftover.id]
+
+
+def test_the_advice_for_the_real_engine_keeps_the_real_jobs(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: X1
+    real = ping.enqueue()
+    with TestApp(app) as t:
+        advice = r"use t\.engine\(\) .* only for tests, .*engine=.* deletes its jobs"
+        with Session(engine) as session, pytest.raises(WrongDatabase, match=advice):
+            ping.using(session).enqueue()
+        with Session(t.engine()) as session, session.begin():
+            ping.using(session).enqueue()
+        assert t.drain() == 1
+    assert stored_ids(app) == [real.id]
+
+
+def test_each_message_that_recommends_an_engine_says_that_it_deletes_jobs() -> None:
+    # contract: X1
+    trees = [ast.parse(path.read_bytes()) for path in Path(testing.__file__).parent.glob("*.py")]
+    values = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
+    messages = [value for value in values if isinstance(value, str) and "engine=" in value]
+    assert messages
+    assert [message for message in messages if "deletes" not in message] == []
