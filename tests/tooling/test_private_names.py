@@ -56,6 +56,7 @@ PRIVATE = {
     "uvicorn.protocols.http.h11_impl:RequestResponseCycle": "more_body response_started",
     # Python
     "atexit": "_run_exitfuncs",
+    "importlib._bootstrap:_load_unlocked": "_initializing",
     "sys": "_current_frames _getframe",
 }
 ADDED_IN = {
