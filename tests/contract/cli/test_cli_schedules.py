@@ -119,6 +119,16 @@ def test_run_pause_and_resume_say_what_they_did(cli: Cli, seen: datetime) -> Non
     assert cli("schedules", "resume", "hourly").out == "hourly: wasn't paused\n"
 
 
+def test_a_skipped_run_names_the_job_in_the_way(cli: Cli, folder: Path, seen: datetime) -> None:
+    # contract: T9
+    (folder / "news.py").write_text(PROGRAM.replace('"0 * * * *"', '"0 * * * *", overlap="skip"'))
+    first = cli("schedules", "run", "hourly", "--json").json
+    assert first["created"]
+    assert cli("schedules", "run", "hourly", "--json").json == first | {"created": False}
+    skipped = cli("schedules", "run", "hourly")
+    assert (skipped.code, skipped.out) == (0, f"hourly: no extra run, because job {first['id']} is pending\n")
+
+
 def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
     # contract: T8
     told = cli("schedules", "explain", "0 9 1 * 1", "--from", "2027-03-01T09:00", "--count", "3")
