@@ -154,6 +154,7 @@ def unknown_calls(conn: Connection, db: Database, known: KnownVersions) -> list[
     unknown = [version for version in counts if version not in known]
     return [
         f"This program can't run {pluralize(counts[version], 'outstanding compensation')} with a call of job "
-        f"{version.job!r}. Keep its old name in aliases=…, or its old signature in accepts=…"
+        f"{version.job!r}. Keep its old name in aliases=…, or add a function to its accepts=… that takes the old "
+        "parameters and returns job.prepare(…)."
         for version in sorted(possibly_unserved(conn, db, unknown, own_jobs(known)) if unknown else ())
     ]
