@@ -20,6 +20,7 @@ from rowlock.errors import KitError, WrongDatabase
 from rowlock.store import schema, workers
 from rowlock.testing import TestApp
 from rowlock.worker.runtime import this_process
+from support.databases import Database
 from support.kill import KillKit
 from support.waiting import wait_until
 
@@ -41,9 +42,11 @@ def stored_ids(app: App) -> list[int]:
 
 @pytest.mark.rest
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
-def test_a_database_is_refused_until_its_worker_ends(kill_kit: Callable[..., KillKit], end: signal.Signals) -> None:
+def test_a_database_is_refused_until_its_worker_ends(
+    kill_kit: Callable[..., KillKit], database: Database, end: signal.Signals
+) -> None:
     # contract: X1
-    kit = kill_kit(REMIND, beside=True)
+    kit = kill_kit(REMIND, database, beside=True)
     app = kit.module.app
     real = kit.module.remind.using(delay="1d").enqueue()
     worker = kit.start()
