@@ -128,6 +128,16 @@ def test_an_application_that_is_not_named_is_reported(project: Project) -> None:
     assert "1 error" in printed
 
 
+@pytest.mark.rest
+def test_the_advised_pythonpath_finds_the_application(project: Project) -> None:
+    # contract: X1, Z1
+    (project.path / "src").mkdir()
+    (project.path / "newsroom.py").rename(project.path / "src/newsroom.py")
+    assert "for example . in pytest.ini" in project.pytest("def test_it(rowlock_test): ...")
+    project.write("pytest.ini", SETTINGS.replace("pythonpath = .", "pythonpath = src"))
+    assert "1 passed" in project.pytest("def test_it(rowlock_test): ...")
+
+
 @pytest.mark.parametrize(
     ("named", "says"),
     [

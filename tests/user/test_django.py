@@ -262,6 +262,11 @@ def test_router_places_the_tables(tmp_path: Path) -> None:  # contract: G3, G5
         result = tasks.echo.enqueue()
         call_command("flush", database="jobs", interactive=False)
         result.refresh()
+        with pytest.raises(OSError), transaction.atomic(using="jobs"), transaction.atomic():  # as the check advises
+            Note.objects.create(text="rolled back")
+            tasks.echo.enqueue()
+            raise OSError
+        assert (texts(), len(app.jobs.list().items)) == ([], 1)
         with pytest.raises(Exception, match="real jobs"):
             drain()
         call_command("check", deploy=True, tags=["rowlock"])
@@ -269,6 +274,7 @@ def test_router_places_the_tables(tmp_path: Path) -> None:  # contract: G3, G5
         migrate=True,
     )
     assert "rowlock.W001" in output
+    assert "Put atomic(using='jobs') around it" in output
     assert "IMMEDIATE" in output
 
 

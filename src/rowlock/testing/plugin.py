@@ -103,7 +103,8 @@ def load_app(setting: str) -> App:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # the application's own import failed
         raise pytest.UsageError(
-            f'{prefix}: there is no module {error.name!r}. Add its folder to pytest\'s pythonpath, for example ["."].'
+            f"{prefix}: there is no module {error.name!r}. Add its folder to pytest's pythonpath, for example . in "
+            'pytest.ini, or ["."] in pyproject.toml.'
         ) from None
     except AttributeError as error:
         raise pytest.UsageError(f"{prefix}: {error}") from None
