@@ -27,7 +27,7 @@ def test_a_session_is_created_in_the_handler(shop: Shop) -> None:
     @shop.job()
     def creates_it() -> None:
         with Session(shop.engine) as session:
-            shop.calls.append(session.scalar(sa.select(7)))
+            shop.calls.append(session.scalar(sa.select(sa.literal(7))))
 
     assert (shop.run(creates_it.enqueue().id), shop.calls) == ("succeeded", [7])
 
