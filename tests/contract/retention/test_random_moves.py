@@ -22,6 +22,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from rowlock import App, Archive, Lifecycle
+from rowlock.errors import DatabaseUnavailable
 from rowlock.testing import TestApp
 from support.rows import NOW, insert, text_type
 from support.zones import engine_in
@@ -129,7 +130,7 @@ def interrupted(steps: int) -> Iterator[None]:
     for event in ("before_cursor_execute", "commit"):
         sa.event.listen(sa.Engine, event, count_step)
     try:
-        with suppress(Died):
+        with suppress(Died, DatabaseUnavailable):  # the latter if a cleanup meets the closed connection
             yield
     finally:
         for event in ("before_cursor_execute", "commit"):
