@@ -2,12 +2,15 @@
 
 A branch has steps, compensations, patches, pauses and nested calls. Up to two steps fail for good. In the second run,
 one step is retried, and that retry has new code, in which another step is renamed under `ctx.patched`.
+The last test adds timeouts, reactions and a semaphore, and replays each job after its services are fixed.
 `ROWLOCK_TEST_PROGRAMS=500` tries more programs.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
+from collections import Counter
 from random import Random
 from typing import Any, NamedTuple
 
@@ -20,6 +23,9 @@ from support.waiting import work_for
 
 shop = pytest.fixture(open_shop)
 KINDS = ["step"] * 4 + ["compensation", "patch", "pause", "pause", "gather"]
+FAULTS = ["dead", "dead", "down", "down once", "slow", "slow", "slow once"]
+REACTIONS = [None] * 9 + ["skip", "wrap", "finally", "fallback", "refund", "later fallback", "later refund"]
+SEEDS = range(int(os.environ.get("ROWLOCK_TEST_PROGRAMS", "40")))
 
 
 class Node(NamedTuple):
@@ -147,7 +153,7 @@ def test_every_attempt_gets_the_same_results_and_nothing_runs_twice(
     async def workflow(ctx: Context) -> None:
         await Interpreter(ctx, runs[ctx.id], undo).handle()
 
-    for seed in range(int(os.environ.get("ROWLOCK_TEST_PROGRAMS", "40"))):
+    for seed in SEEDS:
         id = workflow.enqueue().id
         run = runs[id] = Run(seed, has_deploy=has_deploy)
         effects: list[str] = []
@@ -159,3 +165,128 @@ def test_every_attempt_gets_the_same_results_and_nothing_runs_twice(
         assert sorted(run.effects) == sorted(effects), seed
         assert all(len(answers) == 1 for answers in run.answers.values()), seed
     assert "TaskGroup" not in caplog.text
+
+
+# --- replays --------------------------------------------------------------------------------------------------------
+
+
+class Outage:
+    """A random program whose services are broken, and what its job has done."""
+
+    def __init__(self, seed: int) -> None:
+        run = Run(seed, has_deploy=False)
+        self.root, self.random = run.root, run.random
+        broken = self.random.sample(run.steps, self.random.randint(1, min(4, len(run.steps))))
+        self.faults = {name: self.random.choice(FAULTS) for name in broken}
+        self.uses_wait_for = self.random.random() < 0.5
+        self.concurrency = self.random.choice([1, 2, 3, 99])
+        self.reactions = {name: self.random.choice(REACTIONS) for name in names_in(self.root)}
+        self.finished = Counter[str]()
+        self.replaced: set[str] = set()
+        """The steps for which an `except` block has run a fallback or a refund."""
+
+
+def names_in(node: Node) -> list[str]:
+    return [node.name, *(name for branch in node.branches for each in branch for name in names_in(each))]
+
+
+class OutageInterpreter:
+    """One attempt of such a program. It adds no compensation, because a saga that has compensated can't go on."""
+
+    def __init__(self, ctx: Context, outage: Outage, cancelled: set[str]) -> None:
+        self.ctx, self.outage, self.cancelled = ctx, outage, cancelled
+        self.semaphore = asyncio.Semaphore(outage.concurrency)
+
+    async def function(self, node: Node, fault: str) -> None:
+        await (asyncio.Event().wait() if fault.startswith("slow") else work_for(node.seconds))
+        if fault:
+            raise Dead("no") if fault == "dead" else ConnectionError
+        self.outage.finished[node.name] += 1
+
+    async def step(self, node: Node) -> None:
+        faults = self.outage.faults
+        fault = faults.pop(node.name) if faults.get(node.name, "").endswith("once") else faults.get(node.name, "")
+        # Only a step that would never end gets a timeout, so that a slow machine cancels no other.
+        timeout = 0.02 if fault.startswith("slow") or node.name in self.cancelled else None
+        if self.outage.uses_wait_for:
+            await asyncio.wait_for(self.ctx.astep(node.name, self.function, node, fault), timeout)
+        else:
+            async with asyncio.timeout(timeout):
+                await self.ctx.astep(node.name, self.function, node, fault)
+
+    async def work(self, node: Node) -> None:
+        match node.kind:
+            case "step":
+                async with self.semaphore:
+                    await self.step(node)
+            case "gather":
+                await self.ctx.agather(*map(self.branch, node.branches), return_exceptions=node.return_exceptions)
+            case "patch":
+                await self.ctx.apatched(node.name)
+            case _:
+                await work_for(node.seconds)
+
+    async def branch(self, nodes: list[Node]) -> None:
+        for node in nodes:
+            await self.node(node)
+
+    async def react(self, node: Node) -> None:
+        name = f"reaction to {node.name}"
+        await self.ctx.astep(name, lambda: self.outage.finished.update([name]))
+
+    async def node(self, node: Node) -> None:
+        reaction = self.outage.reactions[node.name]
+        try:
+            await self.work(node)
+        except (StepFailed, TimeoutError) as error:
+            failure = error
+            if reaction == "wrap":
+                raise Dead("wrapped") from error
+            if reaction in {"fallback", "refund"}:
+                await self.react(node)
+                self.outage.replaced.add(node.name)
+            if reaction in {None, "finally", "refund"}:
+                raise
+        else:
+            return
+        finally:
+            if reaction == "finally":
+                await self.react(node)
+        if reaction in {"later fallback", "later refund"}:
+            await self.react(node)
+        if reaction == "later refund":
+            raise failure
+
+
+@only_logic
+@pytest.mark.rest
+def test_replays_end_every_job_and_no_finished_step_runs_twice(shop: Shop) -> None:  # contract: U5, U6
+    outages: dict[int, Outage] = {}
+
+    @shop.job()
+    async def workflow(ctx: Context) -> None:
+        saved = await asyncio.to_thread(shop.t.app.steps.get, ctx.id)
+        cancelled = {step.name for step in saved.steps if step.status == "cancelled"}
+        await OutageInterpreter(ctx, outages[ctx.id], cancelled).node(outages[ctx.id].root)
+
+    def run(id: int) -> str:
+        while (state := shop.run(id)) == "pending":
+            pass
+        return state
+
+    def replay(id: int, state: str, *, force: bool) -> str:
+        for _ in range(4):  # one for each fault
+            if state == "dead":
+                shop.t.jobs.replay(id, force=force)
+                state = run(id)
+        return state
+
+    for seed in SEEDS:
+        id = workflow.enqueue().id
+        outage = outages[id] = Outage(seed)
+        state = run(id)
+        outage.faults.clear()
+        state = replay(id, state, force=False)
+        assert not outage.replaced & outage.finished.keys(), seed
+        assert replay(id, state, force=True) == "succeeded", seed
+        assert set(outage.finished.values()) <= {1}, seed
