@@ -159,12 +159,19 @@ def test_one_replay_retries_the_failures_that_the_jobs_timeout_has_hidden(flow: 
 
 @only_logic
 @pytest.mark.parametrize("shape", ["def", "async def", "branches"])
-def test_a_caught_failure_holds_no_memory(shop: Shop, shape: str) -> None:  # contract: U5
-    files = weakref.WeakSet[Exception]()
+def test_a_caught_failure_holds_no_memory(shop: Shop, shape: str, caplog: pytest.LogCaptureFixture) -> None:
+    # contract: U5
+    caplog.set_level("ERROR", "rowlock")  # pytest would keep each warning, and so its error
+
+    class File:
+        pass
+
+    files = weakref.WeakSet[File]()
 
     def load() -> None:
-        files.add(file := Dead("stands in for a large local variable"))
-        raise Dead(file.reason)
+        file = File()
+        files.add(file)
+        raise Dead("invalid")
 
     def count_files() -> None:
         gc.collect()
@@ -176,11 +183,13 @@ def test_a_caught_failure_holds_no_memory(shop: Shop, shape: str) -> None:  # co
                 ctx.step(f"load:{number}", load)
         ctx.step("count", count_files)
 
+    async def branch(ctx: Context, number: int) -> None:
+        await ctx.astep(f"load:{number}", load)
+
     async def on_loop(ctx: Context) -> None:
         for number in range(10):
             with suppress(StepFailed):
-                step = ctx.astep(f"load:{number}", load)
-                await (ctx.agather(step) if shape == "branches" else step)
+                await (ctx.agather(branch(ctx, number)) if shape == "branches" else branch(ctx, number))
         await ctx.astep("count", count_files)
 
     assert shop.run(shop.job()(in_thread if shape == "def" else on_loop).enqueue().id) == "succeeded"
