@@ -142,3 +142,8 @@ def test_the_guides_include_imports_only_the_jobs(tmp_path: Path) -> None:
     write(tmp_path, {"web.py": web, "scripts/reset.py": "raise SystemExit('the orders are deleted')"})
     assert run_script(tmp_path, "import shop.web").returncode == 0
     assert "attempt 1 succeeded" in run_worker(tmp_path, "shop.main:app").stderr
+
+
+def test_a_misspelt_name_is_shown_although_its_package_is_being_imported(tmp_path: Path) -> None:  # contract: J11
+    write(tmp_path, {"__init__.py": MAIN, "tasks.py": "from shop import setings\n" + GROUP})
+    assert re.search(r"DeclarationError.*cannot import name 'setings'", import_error(tmp_path, "shop"))

@@ -67,6 +67,7 @@ class Letter(Coded):
 
 FLAGS: dict[str, tuple[Any, Any, Any]] = {  # the type, waiting and done
     "boolean": (sa.Boolean, False, True),
+    "boolean by numbers": (sa.Boolean, 0, 1),
     "smallint": (sa.SmallInteger, 0, 1),
     "inverted": (sa.Integer, 1, 0),
     "numeric": (sa.Numeric(1, 0, asdecimal=False), 0, 1),

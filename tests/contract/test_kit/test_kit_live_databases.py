@@ -23,6 +23,7 @@ from rowlock.worker.runtime import this_process
 from support.databases import Database
 from support.kill import KillKit
 from support.waiting import wait_until
+from support.zones import EAST, set_zone
 
 REMIND = """
 @jobs.job(name="remind", max_attempts=1, timeout=30)
@@ -74,6 +75,15 @@ def test_the_tests_clock_neither_hides_nor_revives_a_worker(app: App, ping: Any,
     write_heartbeat(app, "elsewhere:1-a", age=timedelta(seconds=155))
     with time_machine.travel(today), TestApp(app, engine=engine):
         assert stored_ids(app) == []
+
+
+@pytest.mark.sql
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="X1: SQLite has no time zones")
+def test_a_sessions_time_zone_hides_no_worker(app: App, engine: sa.Engine) -> None:  # contract: X1
+    write_heartbeat(app, "elsewhere:1-a")
+    sa.event.listen(engine, "checkout", lambda raw, *_: raw.cursor().execute(set_zone(engine.name, EAST)))
+    with pytest.raises(KitError, match="elsewhere:1-a"), TestApp(app, engine=engine):
+        pass
 
 
 def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa.Engine) -> None:

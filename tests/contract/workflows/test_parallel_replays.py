@@ -78,12 +78,17 @@ class Flow:
         async with self.turn:
             if timer == "wait_for":
                 await asyncio.wait_for(ctx.astep(name, self.call, name), self.timeout_for(name))
+            elif timer == "inner task":  # as `wait_for` starts one for a helper on Python 3.11
+                await asyncio.wait_for(asyncio.create_task(self.take(ctx, name)), self.timeout_for(name))
             elif timer == "anyio":
                 with anyio.fail_after(self.timeout_for(name)):
                     await ctx.astep(name, self.call, name)
             else:
                 async with asyncio.timeout(self.timeout_for(name)):
                     await ctx.astep(name, self.call, name)
+
+    async def take(self, ctx: Context, name: str) -> None:
+        await ctx.astep(name, self.call, name)
 
     async def fan_out(self, ctx: Context, names: Any, timer: str = "timeout") -> None:
         await ctx.agather(*(self.step(ctx, name, timer) for name in names))
@@ -225,6 +230,38 @@ def test_a_refunded_branch_needs_force(flow: Flow, place: str, fault: str) -> No
 
 
 @only_logic
+@pytest.mark.parametrize("outer", ["agather", "gather", "TaskGroup"])
+def test_a_branch_that_refunds_after_the_timeout_of_an_inner_task_needs_force(flow: Flow, outer: str) -> None:
+    # contract: U6
+    async def ship(ctx: Context) -> None:
+        try:
+            return await flow.step(ctx, "ship", "inner task")
+        except TimeoutError as error:
+            failure = error
+        await flow.step(ctx, "refund")
+        raise failure
+
+    async def body(ctx: Context) -> None:
+        if outer == "TaskGroup":
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(ship(ctx))
+        else:
+            await (ctx.agather if outer == "agather" else asyncio.gather)(ship(ctx))
+
+    assert flow.start(body, {"ship": "slow"}) == ("dead", ["refund"])
+    assert [flow.replay(), flow.replay(force=True)] == [("dead", []), ("succeeded", ["ship"])]
+
+
+@only_logic
+def test_the_timeouts_of_inner_tasks_without_a_reaction_need_no_force(flow: Flow) -> None:  # contract: U6
+    async def body(ctx: Context) -> None:
+        await ctx.agather(flow.step(ctx, "a", "inner task"), flow.step(ctx, "b"), flow.step(ctx, "c"))
+
+    assert flow.start(body, dict.fromkeys("ab", "slow")) == ("dead", ["c"])
+    assert flow.replay() == ("succeeded", ["a", "b"])
+
+
+@only_logic
 @pytest.mark.parametrize("fault", ["dead", "slow"])
 def test_a_refunded_fan_out_needs_force(flow: Flow, fault: str) -> None:  # contract: U5, U6
     async def body(ctx: Context) -> None:
@@ -311,7 +348,7 @@ def test_a_parent_names_the_timed_out_child_that_needs_force(flow: Flow, shop: S
     assert flow.replay() == ("succeeded", ["ship"])
 
 
-# --- timeouts that lead to no step ----------------------------------------------------------------------------------
+# --- timeouts that name no step ------------------------------------------------------------------------------------
 
 
 @only_logic
@@ -321,7 +358,7 @@ def test_the_timeout_of_anyio_needs_force(flow: Flow) -> None:  # contract: U6
 
 
 @only_logic
-def test_a_timeout_around_agather_leads_to_none_of_its_steps(flow: Flow) -> None:  # contract: U6
+def test_a_timeout_around_agather_names_none_of_its_steps(flow: Flow) -> None:  # contract: U6
     async def reserve(ctx: Context, name: str) -> None:
         await ctx.astep(name, flow.call, name)
 
@@ -335,8 +372,7 @@ def test_a_timeout_around_agather_leads_to_none_of_its_steps(flow: Flow) -> None
         raise failure
 
     assert flow.start(lambda ctx: ctx.agather(book(ctx)), {"flight": "slow", "hotel": "slow"}) == ("dead", ["refund"])
-    assert flow.replay() == ("dead", [])
-    assert flow.replay(force=True) in [("dead", []), ("succeeded", ["flight", "hotel"])]
+    assert [flow.replay(), flow.replay(force=True)] == [("dead", []), ("succeeded", ["flight", "hotel"])]
 
 
 @only_logic
