@@ -148,18 +148,43 @@ def test_two_thousand_failures_are_reopened_in_one_transaction(
 
 
 @only_logic
-def test_one_replay_retries_the_failures_that_the_jobs_timeout_has_hidden(flow: Flow) -> None:  # contract: U5
+@pytest.mark.parametrize("has_reaction", [False, True])
+def test_one_replay_retries_the_failures_that_the_jobs_timeout_has_hidden(flow: Flow, has_reaction: bool) -> None:
+    # contract: U5
+    async def alerting(ctx: Context) -> None:
+        try:
+            await flow.step(ctx, "b")
+        except StepFailed:
+            if has_reaction:
+                await flow.step(ctx, "alert")
+            raise
+
     async def hang(ctx: Context) -> None:
         await flow.step(ctx, "c")
+        await flow.step(ctx, "d")
         if flow.faults:
             time_out()
             await asyncio.Event().wait()
 
     async def body(ctx: Context) -> None:
-        await ctx.agather(flow.step(ctx, "a"), flow.step(ctx, "b"), hang(ctx))
+        await ctx.agather(flow.step(ctx, "a"), alerting(ctx), hang(ctx))
 
-    assert flow.start(body, {"a": "down", "b": "down"}, max_attempts=1) == ("dead", ["c"])
-    assert flow.replay() == ("succeeded", ["a", "b"])
+    assert flow.start(body, {"a": "down", "b": "down"}, max_attempts=1)[0] == "dead"
+    assert flow.replay() == (("dead", ["a"]) if has_reaction else ("succeeded", ["a", "b"]))
+
+
+@only_logic
+def test_a_sync_step_passes_on_the_cancellation_of_its_own_event_loop(shop: Shop) -> None:  # contract: U6
+    def charge() -> None:
+        raise asyncio.CancelledError
+
+    @shop.job()
+    def order(ctx: Context) -> None:
+        with suppress(asyncio.CancelledError):
+            ctx.step("charge", charge)
+        ctx.step("fallback", shop.note, "fallback")
+
+    assert (shop.run(order.enqueue().id), shop.calls) == ("succeeded", ["fallback"])
 
 
 @only_logic
