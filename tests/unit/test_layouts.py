@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 from subprocess import CompletedProcess
 
@@ -27,6 +28,8 @@ def write(folder: Path, files: dict[str, str]) -> None:
         path = folder / "shop" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(source)
+        # Python would miss a change that keeps a file's size, within the same second.
+        shutil.rmtree(path.parent / "__pycache__", ignore_errors=True)
 
 
 def run_script(folder: Path, source: str) -> CompletedProcess[str]:
