@@ -147,6 +147,30 @@ def test_two_thousand_failures_are_reopened_in_one_transaction(
     assert flow.replay(force=force) == ("succeeded", names)
 
 
+@pytest.mark.sql
+def test_no_step_is_reopened_if_the_last_write_fails(flow: Flow, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: U5
+    save_note = sql.save_note
+    refused = []
+
+    def refuse_fatal(conn: Any, db: Any, id: int, kind: str, name: str, *rest: Any) -> None:
+        if kind == sql.FATAL:
+            refused.append(name)
+            raise RuntimeError
+        save_note(conn, db, id, kind, name, *rest)
+
+    async def alerting(ctx: Context) -> None:
+        try:
+            await flow.step(ctx, "b")
+        finally:
+            await flow.step(ctx, "alert")
+
+    monkeypatch.setattr(sql, "save_note", refuse_fatal)
+    flow.start(lambda ctx: ctx.agather(flow.step(ctx, "a"), alerting(ctx)), dict.fromkeys("ab", "dead"))
+    statuses = {step.name: step.status for step in flow.shop.t.app.steps.get(flow.id).steps}
+    assert (set(refused), statuses["a"]) == ({"b"}, "failed")
+
+
 @only_logic
 @pytest.mark.parametrize("has_reaction", [False, True])
 def test_one_replay_retries_the_failures_that_the_jobs_timeout_has_hidden(flow: Flow, has_reaction: bool) -> None:
