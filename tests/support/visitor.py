@@ -40,7 +40,7 @@ class Visitor:
         data = {"token": self.client.cookies["rowlock_token"]} | fields
         return self.client.post(self.prefix + path, data=data, headers=headers or {})
 
-    def told(self, response: Any) -> str:
+    def text_after(self, response: Any) -> str:
         """Follow the redirect after a form and return the text of that page."""
         assert response.status_code == 303, response.text
         return self.text(response.headers["location"].removeprefix(self.prefix))

@@ -85,7 +85,7 @@ def test_every_link_stays_below_the_prefix(tmp_path: Path, mount: Callable[[App]
             links = {link.replace("&amp;", "&") for kind, link in found if kind != "action"}
             waiting += links - seen - set(waiting)
     assert f"/ops/jobs/jobs/{id}" in seen
-    assert "1 job cancelled" in ada.told(ada.post("/change", action="cancel", id=id))
+    assert "1 job cancelled" in ada.text_after(ada.post("/change", action="cancel", id=id))
     assert all(cookie.path == "/ops/jobs/" for cookie in ada.client.cookies.jar)
     assert ada.get("").headers["location"].endswith("/ops/jobs/")
     app.close()

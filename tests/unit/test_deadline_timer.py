@@ -17,8 +17,8 @@ from rowlock.worker.claim.deadline_timer import DeadlineTimer
 from support.scripted import SlotsHarness
 
 
-class Hand:
-    """A fake event loop whose timers the test fires manually."""
+class FakeLoop:
+    """An event loop whose timers the test fires manually."""
 
     def __init__(self) -> None:
         self.timers: list[Any] = []
@@ -57,7 +57,7 @@ def attempt(deadline: float, told: list[float]) -> Any:
 
 def test_the_timer_fires_at_the_earliest_deadline_for_due_attempts(now: list[float]) -> None:
     # contract: R3
-    loop, told = Hand(), list[float]()
+    loop, told = FakeLoop(), list[float]()
     running = {str(deadline): attempt(deadline, told) for deadline in (130.0, 110.0, 110.0004, 120.0)}
     deadline_timer = DeadlineTimer(loop, running)  # type: ignore[arg-type]
     for one in running.values():
@@ -71,7 +71,7 @@ def test_the_timer_fires_at_the_earliest_deadline_for_due_attempts(now: list[flo
 
 def test_the_timer_rearms_after_firing_with_nothing_due(now: list[float]) -> None:
     # contract: R3, H3
-    loop, told = Hand(), list[float]()
+    loop, told = FakeLoop(), list[float]()
     running = {"gone": attempt(110.0, told)}
     deadline_timer = DeadlineTimer(loop, running)  # type: ignore[arg-type]
     deadline_timer.set(110.0)

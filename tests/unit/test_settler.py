@@ -218,7 +218,7 @@ async def test_one_id_with_two_tokens_never_shares_a_statement() -> None:
         assert [len(args[0]) for args in harness.db.called("settle")] == [1, 1, 1]
 
 
-class ByHand:
+class SteppedSettler:
     """A settler whose rounds the test runs, for a queue with a backlog. `results` has what each job was told."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,7 +242,7 @@ class ByHand:
         self.writes.append(([each.id for each in settlements], repeated))
         return [SettleResult.SETTLED] * len(settlements)
 
-    def end(self, *, limited: bool = False, in_doubt: bool = False, **changes: Any) -> Attempt:
+    def finish(self, *, limited: bool = False, in_doubt: bool = False, **changes: Any) -> Attempt:
         """Hand over an attempt's success, or the settlement that `changes` make of it."""
         record = self.harness.record(self.job, limited=limited, lease_ms=600_000)
         attempt = Attempt(self.harness.slots, record, monotonic())
@@ -253,18 +253,20 @@ class ByHand:
 
 async def test_a_claim_reports_only_the_successes_that_it_has_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: L6, L1"""
-    hand = ByHand(monkeypatch)
-    skipped, written, other = (hand.end().id for _ in range(3))
-    failed = hand.end(state=State.PENDING, outcome="failed").id
-    hand.db.answers["settle_and_claim"] = lambda *_: ClaimResult([], {written})
-    claimer = JobClaimer(hand.harness.slots, hand.harness.service_health("claim"), hand.source, hand.settler)
+    stepped = SteppedSettler(monkeypatch)
+    skipped, written, other = (stepped.finish().id for _ in range(3))
+    failed = stepped.finish(state=State.PENDING, outcome="failed").id
+    stepped.db.answers["settle_and_claim"] = lambda *_: ClaimResult([], {written})
+    claimer = JobClaimer(
+        stepped.harness.slots, stepped.harness.service_health("claim"), stepped.source, stepped.settler
+    )
 
-    await claimer.take(hand.source, 1)
-    assert (hand.results, hand.settler.backlog) == ({written: SettleResult.SETTLED}, 3)
+    await claimer.take(stepped.source, 1)
+    assert (stepped.results, stepped.settler.backlog) == ({written: SettleResult.SETTLED}, 3)
 
-    await hand.settler.work()
-    assert hand.writes == [([failed, skipped, other], True)]
-    assert (len(hand.results), hand.settler.backlog) == (4, 0)
+    await stepped.settler.work()
+    assert stepped.writes == [([failed, skipped, other], True)]
+    assert (len(stepped.results), stepped.settler.backlog) == (4, 0)
 
 
 @pytest.mark.parametrize(
@@ -282,45 +284,45 @@ async def test_a_claim_reports_only_the_successes_that_it_has_written(monkeypatc
 )
 async def test_a_claim_carries_only_plain_successes(monkeypatch: pytest.MonkeyPatch, changes: dict[str, Any]) -> None:
     """contract: L6"""
-    hand = ByHand(monkeypatch)
-    plain, other = hand.end().id, hand.end(**changes).id
+    stepped = SteppedSettler(monkeypatch)
+    plain, other = stepped.finish().id, stepped.finish(**changes).id
 
-    with hand.settler.deferred_for_claim() as loan:
+    with stepped.settler.deferred_for_claim() as loan:
         assert [each.id for each in loan.successes] == [plain]
-        await hand.settler.work()
+        await stepped.settler.work()
 
-    assert hand.writes == [([other], "in_doubt" in changes)]
+    assert stepped.writes == [([other], "in_doubt" in changes)]
 
 
 async def test_a_lost_lease_drops_only_a_settlement_that_cannot_have_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: L3, L1"""
-    hand = ByHand(monkeypatch)
-    held, lost, in_doubt = hand.end(), hand.end(), hand.end(in_doubt=True)
+    stepped = SteppedSettler(monkeypatch)
+    held, lost, in_doubt = stepped.finish(), stepped.finish(), stepped.finish(in_doubt=True)
 
     for attempt in (lost, in_doubt):
         attempt.transition(Trigger.CLOSE)
-        hand.settler.drop(attempt)
-    await hand.settler.work()
+        stepped.settler.drop(attempt)
+    await stepped.settler.work()
 
-    assert hand.results == {lost.id: SettleResult.LOST} | dict.fromkeys((held.id, in_doubt.id), SettleResult.SETTLED)
+    assert stepped.results == {lost.id: SettleResult.LOST} | dict.fromkeys((held.id, in_doubt.id), SettleResult.SETTLED)
 
 
 async def test_jobs_whose_settlements_have_to_wait_keep_their_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: L4, L6"""
-    hand = ByHand(monkeypatch)
-    hand.settler.expect_claim(hand.harness.slots, expected=False)
-    attempts = locked, reclaiming, lost, written = [hand.end() for _ in range(4)]
+    stepped = SteppedSettler(monkeypatch)
+    stepped.settler.expect_claim(stepped.harness.slots, expected=False)
+    attempts = locked, reclaiming, lost, written = [stepped.finish() for _ in range(4)]
     reclaiming.may_reclaim = True
     for attempt in attempts:
         attempt.extend_renewal = Mock()
     results = [SettleResult.BUSY, SettleResult.LOST, SettleResult.LOST, SettleResult.SETTLED]
-    hand.db.answers |= {"settle": Mock(return_value=results), "settle_one": lambda *_, **__: asyncio.Future()}
+    stepped.db.answers |= {"settle": Mock(return_value=results), "settle_one": lambda *_, **__: asyncio.Future()}
 
-    await hand.settler.work()
+    await stepped.settler.work()
 
-    assert hand.results == {lost.id: SettleResult.LOST, written.id: SettleResult.SETTLED}
+    assert stepped.results == {lost.id: SettleResult.LOST, written.id: SettleResult.SETTLED}
     assert [attempt for attempt in attempts if attempt.extend_renewal.called] == [locked, reclaiming]
-    await hand.settler.close()
+    await stepped.settler.close()
 
 
 async def test_a_wait_for_a_lock_that_has_failed_may_have_committed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,8 @@ from rowlock.store.file_lock import FileLock
 from rowlock.worker.claim.writer_slot import MAX_SKIP_S, WriterClaimer, WriterSlot
 
 
-class Hand:
-    """A fake event loop whose timers the test fires manually."""
+class FakeLoop:
+    """An event loop whose timers the test fires manually."""
 
     def __init__(self) -> None:
         self.timers: list[tuple[float, Callable[[], None]]] = []
@@ -29,7 +29,7 @@ def test_the_write_lock_is_free_between_two_handlers(
 ) -> None:
     # contract: L8
     """The pause lasts as long as the handler held the lock, at most 0.1 s. Nobody can take the slot meanwhile."""
-    now, woken, loop = [100.0], list[str](), Hand()
+    now, woken, loop = [100.0], list[str](), FakeLoop()
     monkeypatch.setattr("rowlock.worker.claim.writer_slot.monotonic", lambda: now[0])
     here, elsewhere, source = FileLock(tmp_path / "place"), FileLock(tmp_path / "place"), object()
     alone = WriterSlot(here, source, source, on_free=lambda: woken.append("wake"))  # type: ignore[arg-type]

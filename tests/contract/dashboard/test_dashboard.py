@@ -418,7 +418,7 @@ def test_a_password_grants_access(app_factory: Callable[..., App], database_url:
     assert visitor.post(login, name=" ", password=PASSWORD).status_code == 400
     assert visitor.post(login, name="ann", password=PASSWORD, token="").status_code == 403
     assert visitor.get("/").status_code == 303
-    assert "Jobs" in visitor.told(visitor.post(login, name="ann", password=PASSWORD))
+    assert "Jobs" in visitor.text_after(visitor.post(login, name="ann", password=PASSWORD))
     visitor.post("/queues", action="pause", name="default")
     assert "ann Pause queue default" in visitor.text("/audit")
 
@@ -452,11 +452,11 @@ def test_a_login_leads_to_no_other_host_and_cannot_be_guessed(
 def test_a_record_is_replayed_deleted_and_cancelled(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2, O2, O4, O6
     first, second = letters(shop, table, 2)
-    assert "1 job replayed." in ada.told(ada.post("/change", action="replay", id=first))
-    assert "1 job purged." in ada.told(ada.post("/change", action="purge", id=second))
-    assert "1 job cancelled" in ada.told(ada.post("/change", action="cancel", id=first))
+    assert "1 job replayed." in ada.text_after(ada.post("/change", action="replay", id=first))
+    assert "1 job purged." in ada.text_after(ada.post("/change", action="purge", id=second))
+    assert "1 job cancelled" in ada.text_after(ada.post("/change", action="cancel", id=first))
     assert table.states() == ["cancelled"]
-    said = ada.told(ada.post("/change", action="purge", id=first))
+    said = ada.text_after(ada.post("/change", action="purge", id=first))
     assert f"0 jobs purged. Job {first} can't be purged, because it is cancelled" in said
     done = [(entry.action, entry.detail, entry.by) for entry in shop.audit.list().items]
     assert done == [("cancel", {"id": first}, ADA), ("purge", {"id": second}, ADA), ("replay", {"id": first}, ADA)]
@@ -509,7 +509,7 @@ def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTabl
     assert "Replay 3 jobs?" in ada.text(path)
     assert table.states() == ["dead"] * 5
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
-    assert "3 jobs replayed." in ada.told(ada.post("/change", **fields))
+    assert "3 jobs replayed." in ada.text_after(ada.post("/change", **fields))
     assert table.states() == ["pending"] * 3 + ["dead"] * 2
     [entry] = shop.audit.list().items
     assert (entry.action, entry.count, entry.by) == ("replay", 3, ADA)
@@ -531,7 +531,7 @@ def test_a_list_of_pending_jobs_offers_to_prioritize(
         return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
 
     def prioritize(path: str, to: int) -> str:
-        return ada.told(ada.post("/change", **fields(f"/change?{urlencode(fields(path))}&to={to}")))
+        return ada.text_after(ada.post("/change", **fields(f"/change?{urlencode(fields(path))}&to={to}")))
 
     assert "2 jobs prioritized." in prioritize(link.replace("&amp;", "&"), 200)
     assert "1 job prioritized." in prioritize(link.replace("&amp;", "&"), 200)  # the rest of a long list
@@ -554,7 +554,7 @@ def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
     table.change(no_longer_matches, queue="other")
     newer = add(2, queue="mail")
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', preview))
-    assert "Skipped 1 job that changed since the preview" in ada.told(ada.post("/change", **fields))
+    assert "Skipped 1 job that changed since the preview" in ada.text_after(ada.post("/change", **fields))
     assert [row.id for row in table.rows() if row.state == state] == [matches_later, no_longer_matches, *newer]
 
 
@@ -582,8 +582,8 @@ def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Vis
     assert "Left out: 1 job" in ada.text(path)
     assert ada.post("/change", action="replay", id=[taken, free]).status_code == 400  # several jobs need a preview
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
-    assert "1 job replayed." in ada.told(ada.post("/change", **fields))
-    said = ada.told(ada.post("/change", action="replay", id=taken))
+    assert "1 job replayed." in ada.text_after(ada.post("/change", **fields))
+    said = ada.text_after(ada.post("/change", action="replay", id=taken))
     assert "0 jobs replayed. 1 job couldn't be changed, because another job has the same key." in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
@@ -599,13 +599,13 @@ def test_nothing_changes_without_a_selection(shop: App, ada: Visitor, table: Job
 
 @pytest.mark.sql
 def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2, O5, T9
-    assert "Queue default is paused" in ada.told(ada.post("/queues", action="pause", name="default"))
+    assert "Queue default is paused" in ada.text_after(ada.post("/queues", action="pause", name="default"))
     assert [queue.name for queue in shop.queues.list() if queue.paused_at] == ["default"]
     assert "Queue 'default' is paused" in ada.text("/")
-    assert "Queue default was resumed" in ada.told(ada.post("/queues", action="resume", name="default"))
-    assert "An extra run was enqueued" in ada.told(ada.post("/schedules", action="run", name="nightly"))
-    assert "nightly is paused" in ada.told(ada.post("/schedules", action="pause", name="nightly"))
-    assert "nightly was resumed" in ada.told(ada.post("/schedules", action="resume", name="nightly"))
+    assert "Queue default was resumed" in ada.text_after(ada.post("/queues", action="resume", name="default"))
+    assert "An extra run was enqueued" in ada.text_after(ada.post("/schedules", action="run", name="nightly"))
+    assert "nightly is paused" in ada.text_after(ada.post("/schedules", action="pause", name="nightly"))
+    assert "nightly was resumed" in ada.text_after(ada.post("/schedules", action="resume", name="nightly"))
     said = ada.text("/audit")
     assert all(f"ada {word}" in said for word in ("Pause", "Resume", "Run"))
 
@@ -613,10 +613,10 @@ def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2,
 def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:  # contract: D2, F4
     table.db.run(declare, [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)])
     assert "Change" not in eve.text("/limits")
-    said = ada.told(ada.post("/limits", action="set", name="partner", concurrency="2"))
+    said = ada.text_after(ada.post("/limits", action="set", name="partner", concurrency="2"))
     assert "Limit partner was changed." in said
     assert "partner changed by an operator 2" in said
-    assert "partner 5" in ada.told(ada.post("/limits", action="reset", name="partner"))
+    assert "partner 5" in ada.text_after(ada.post("/limits", action="reset", name="partner"))
     assert ada.post("/limits", action="set", name="partner", concurrency="-1").status_code == 400
 
 
@@ -639,7 +639,7 @@ def test_a_changed_schedule_is_accepted(shop: App, ada: Visitor, app_factory: Ca
     changed = app_factory(later)
     ada = Visitor(changed.dashboard(authorize=by_name))
     assert "Schedule 'nightly' has changed, so no worker can start" in ada.text("/")
-    assert "nightly now uses its new times" in ada.told(ada.post("/schedules", action="accept", name="nightly"))
+    assert "nightly now uses its new times" in ada.text_after(ada.post("/schedules", action="accept", name="nightly"))
     assert changed.schedules.list()[0].state == "ok"
 
 
@@ -652,7 +652,7 @@ def test_each_database_has_its_pages(app_factory: Callable[..., App], database_u
     ada = Visitor(app.dashboard(authorize=by_name))
     assert "elsewhere" not in ada.text("/jobs")
     assert f"elsewhere {id}" in ada.text("/in/other/jobs")
-    assert "1 job cancelled" in ada.told(ada.post("/in/other/change", action="cancel", id=id))
+    assert "1 job cancelled" in ada.text_after(ada.post("/in/other/change", action="cancel", id=id))
 
 
 def test_a_failure_group_stays_if_its_newest_job_is_deleted_meanwhile(

@@ -32,7 +32,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return made
 
 
-def told(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | None]]:
+def audit_entries(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | None]]:
     return [(each.action, dict(each.detail), each.count, each.by) for each in app.audit.list(**wanted).items]
 
 
@@ -48,12 +48,12 @@ def test_each_action_is_one_row_with_its_target(app: App, table: JobTable) -> No
     app.jobs.replay(first, by="Zoë")
     app.jobs.purge(second)
     app.jobs.replay(job="a", category="unknown_job", by="cron", runnable=True)
-    assert told(app) == [
+    assert audit_entries(app) == [
         ("replay", {"job": "a", "category": "unknown_job"}, 1, "cron"),
         ("purge", {"id": second}, 1, None),
         ("replay", {"id": first}, 1, "Zoë"),
     ]
-    assert told(app, action="replay")[1:] == told(app, by="Zoë") == told(app, limit=3)[2:]
+    assert audit_entries(app, action="replay")[1:] == audit_entries(app, by="Zoë") == audit_entries(app, limit=3)[2:]
     assert all(before <= each.at <= table.now() for each in app.audit.list().items)
     assert table.row(blocked[0]).state == "pending"
 
@@ -65,14 +65,14 @@ def test_an_action_without_effect_is_not_audited(app: App, table: JobTable) -> N
     [running] = [lease.id for lease in table.running()]
     with pytest.raises(InvalidState):
         app.jobs.purge(running)
-    assert told(app) == []
+    assert audit_entries(app) == []
 
 
 @pytest.mark.sql
 def test_an_action_over_many_transactions_is_one_row(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(450)
     app.jobs.replay(state="dead", older_than="1s", queue="default")
-    assert told(app) == [("replay", {"state": "dead", "queue": "default", "older_than": 1.0}, 450, None)]
+    assert audit_entries(app) == [("replay", {"state": "dead", "queue": "default", "older_than": 1.0}, 450, None)]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_an_interrupted_action_audits_its_completed_part(app: App, table: JobTab
     with failing(sa.Engine, third, lambda: RuntimeError("cut off"), 1), pytest.raises(RuntimeError, match="cut off"):
         getattr(app.jobs, what)(queue="default", **({"runnable": True} if state == "blocked" else {}))
     assert [row.id for row in table.rows() if row.state == state] == ids[400:]
-    assert told(app) == [(what, {"queue": "default"}, 400, None)]
+    assert audit_entries(app) == [(what, {"queue": "default"}, 400, None)]
 
 
 def test_the_entry_commits_and_rolls_back_with_the_action(app: App, table: JobTable, engine: sa.Engine) -> None:
@@ -101,11 +101,11 @@ def test_the_entry_commits_and_rolls_back_with_the_action(app: App, table: JobTa
     with Session(engine) as session:
         app.jobs.replay(ids[0], connection=session)
         session.rollback()
-    assert told(app) == []
+    assert audit_entries(app) == []
     with Session(engine) as session, session.begin():
         app.jobs.purge(ids[0], connection=session)
         app.jobs.replay(state="dead", connection=session, by="me")
-    assert told(app) == [("replay", {"state": "dead"}, 2, "me"), ("purge", {"id": ids[0]}, 1, None)]
+    assert audit_entries(app) == [("replay", {"state": "dead"}, 2, "me"), ("purge", {"id": ids[0]}, 1, None)]
 
 
 @pytest.mark.databases(
@@ -120,7 +120,7 @@ def test_strings_survive_a_legacy_character_set(app: App, table: JobTable, datab
         app.jobs.replay(job="Überweisung 支付", key="ключ", by="Иван", connection=session)
     old.dispose()
     assert table.row(id_).state == "pending"
-    assert told(app) == [("replay", {"job": "Überweisung 支付", "key": "ключ"}, 1, "Иван")]
+    assert audit_entries(app) == [("replay", {"job": "Überweisung 支付", "key": "ключ"}, 1, "Иван")]
 
 
 async def test_the_log_is_read_in_pages(app: App, table: JobTable) -> None:  # contract: O6
@@ -197,7 +197,7 @@ async def test_a_telemetry_database_holds_the_entries_of_all(
         with table.db.engine().connect() as conn:
             assert conn.exec_driver_sql("SELECT COUNT(*) FROM rowlock_audit").scalar_one() == 0
     for name in ("main", "telemetry"):
-        assert told(app, database=name) == [
+        assert audit_entries(app, database=name) == [
             ("pause", {"database": "main", "queue": "q"}, 1, None),
             ("replay", {"database": "main", "state": "dead"}, 449, None),
             ("replay", {"database": "main", "id": ids[0]}, 1, "me"),

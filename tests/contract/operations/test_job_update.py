@@ -113,5 +113,5 @@ def test_the_dashboards_form(app: App) -> None:  # contract: O7, D2
     assert eve.post(path, priority="1").status_code == 403
     assert [ada.post(path, **bad).status_code for bad in ({}, {"run_at": "soon"}, {"delay": "x"})] == [400] * 3
     assert "a time or a delay" in ada.post(path, run_at="2090-01-31T09:00", delay="1h").text
-    assert "was updated" in ada.told(ada.post(path, run_at="2090-01-31T09:00", delay="", priority="0"))
+    assert "was updated" in ada.text_after(ada.post(path, run_at="2090-01-31T09:00", delay="", priority="0"))
     assert (app.jobs.get(id).run_at, app.jobs.get(id).priority, app.audit.list().items[0].by) == (LATER, 0, "ada")

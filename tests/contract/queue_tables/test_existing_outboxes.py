@@ -17,7 +17,7 @@ from rowlock import App, Dead, Lease, QueueTable
 from rowlock.errors import DeclarationError, StartRefused
 from support.databases import Database
 from support.live import Live
-from support.queue_tables import FORMS, Hand, Instant, Queue, skip_missing
+from support.queue_tables import FORMS, Instant, Queue, SteppedWorker, skip_missing
 
 pytestmark = pytest.mark.sql
 
@@ -175,8 +175,8 @@ def test_a_rejected_status_names_its_remedy(
 def test_each_token_is_a_valid_uuid(live: Live, kind: Any) -> None:  # contract: Q8
     outbox = Queue(live, "lease", "token", types={"token": kind})
     outbox.add(*"abcdefgh")
-    with Hand(outbox) as hand:
-        assert all(hand.take() for _ in range(8))
+    with SteppedWorker(outbox) as worker:
+        assert all(worker.claim() for _ in range(8))
     assert [UUID(str(row.token)).version for row in outbox.rows()] == [4] * 8
 
 

@@ -276,7 +276,7 @@ def test_a_preview_names_the_schemas_and_fixes_the_jobs(
     form = form_of(ada.get(path))
     shop.outage(t, {"acme": [9], "hooli": [9]})
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 2)
-    assert "3 jobs purged" in ada.told(ada.post("/change", **form_of(ada.post("/change", **form))))
+    assert "3 jobs purged" in ada.text_after(ada.post("/change", **form_of(ada.post("/change", **form))))
     assert dead(shop.app) == [0, 1, 0, 1]
 
 
@@ -315,10 +315,10 @@ def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:
     for schemas in [], ["default.acme", "nope"]:
         assert ada.post("/queues", **form | {"schema": schemas}).status_code == 400
     assert paused(shop.app) == []
-    assert "paused in 2 of 4 schemas" in ada.told(ada.post("/queues", **form | {"schema": ALL[:2]}))
+    assert "paused in 2 of 4 schemas" in ada.text_after(ada.post("/queues", **form | {"schema": ALL[:2]}))
     assert "Queue 'billing' is paused in 2 schemas" in ada.text("/")
-    assert "paused in all 4 schemas" in ada.told(ada.post("/queues", **form))
-    assert "was resumed in schema default.acme" in ada.told(
+    assert "paused in all 4 schemas" in ada.text_after(ada.post("/queues", **form))
+    assert "was resumed in schema default.acme" in ada.text_after(
         ada.post("/in/default.acme/queues", name="billing", action="resume")
     )
     assert "Queue 'billing' is paused in 3 schemas" in ada.text("/")  # a change ends the cached diagnosis
@@ -326,7 +326,7 @@ def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:
     declare_limit(shop.app, *ALL)
     form = form_of(ada.post("/limits", name="partner", action="set", concurrency="0"))
     assert [each.concurrency for each in shop.app.limits.list(database="acme")] == [5]
-    assert "changed in all 4 schemas" in ada.told(ada.post("/limits", **form))
+    assert "changed in all 4 schemas" in ada.text_after(ada.post("/limits", **form))
     assert [each.concurrency for each in shop.app.limits.list(database="acme")] == [0]
 
 
@@ -495,7 +495,9 @@ def test_a_change_ends_although_several_schemas_fail(
             conn.exec_driver_sql("ALTER TABLE rowlock_job RENAME TO broken")
     for _ in range(3):
         form = form_of(ada.post("/change", **form))
-    assert "2 jobs purged. The change failed in default.acme, default.globex." in ada.told(ada.post("/change", **form))
+    assert "2 jobs purged. The change failed in default.acme, default.globex." in ada.text_after(
+        ada.post("/change", **form)
+    )
 
 
 @pytest.mark.parametrize(

@@ -145,7 +145,9 @@ def test_a_preview_counts_only_what_will_change(
         assert heading in page, (action, state)
 
     [previewed] = re.findall(r'name="previewed" value="([^"]*)"', page)
-    assert "1 job will compensate" in ada.told(ada.post("/change", action=action, state=state, previewed=previewed))
+    assert "1 job will compensate" in ada.text_after(
+        ada.post("/change", action=action, state=state, previewed=previewed)
+    )
     shop.t.drain()
     job = shop.t.jobs.get(ids["halted"])
     assert (job.state, job.compensation) == ("cancelled", "done")

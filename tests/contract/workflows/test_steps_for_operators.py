@@ -108,7 +108,7 @@ def test_the_page_of_a_job_shows_its_state_and_sends_a_signal(
         assert "Send signal" not in eve.text(path)
         assert eve.post(path, signal="review", value="0").status_code == 403
         assert ada.post(path, signal="review", value="none").status_code == 400
-        assert "was sent" in ada.told(ada.post(path, signal="review", value="0", once="form 1"))
+        assert "was sent" in ada.text_after(ada.post(path, signal="review", value="0", once="form 1"))
         assert ada.post(path, signal="review", value="0", once="form 1").status_code == 409
         assert [(each.by, each.detail) for each in app.audit.list(action="signal").items] == [
             ("ada", {"id": id, "name": "review"})

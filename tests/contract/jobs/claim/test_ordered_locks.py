@@ -90,7 +90,7 @@ def add(table: JobTable, number: int = 1, lock: str = "a", **columns: Any) -> li
     return table.add(number, **{"wait_key": LIMITED, "lock_name": lock, "ordered": 1, **columns})
 
 
-def take(table: JobTable, limit: int = 5) -> list[int]:
+def claim_ids(table: JobTable, limit: int = 5) -> list[int]:
     """Claim as a worker does, but without its background services."""
     return [record.id for record in table.db.run(limited.claim, table.scope(), limit, SuspectPolicy.ALL)]
 
@@ -358,18 +358,18 @@ def test_children_of_a_workflow_without_an_ordered_lock_wait_for_their_turn(e: E
 def test_a_claim_starts_one_job_of_a_lock_and_releases_the_next(table: JobTable) -> None:  # contract: F7
     ids = [id_ for priority in (3, 2, 1) for id_ in add(table, priority=priority)]
     for id_ in ids:
-        assert (take(table), take(table)) == ([id_], [])
+        assert (claim_ids(table), claim_ids(table)) == ([id_], [])
         table.change(id_, state="succeeded")
 
 
 def test_jobs_on_a_wait_list_make_way_for_an_older_one(table: JobTable) -> None:  # contract: F7
     [holder] = add(table, ordered=None)
-    assert take(table) == [holder]
+    assert claim_ids(table) == [holder]
     [first] = add(table, priority=200)
     add(table, 30)
-    assert take(table) == []
+    assert claim_ids(table) == []
     table.change(holder, state="succeeded")
-    assert take(table, 1) == [first]
+    assert claim_ids(table, 1) == [first]
 
 
 @SERVERS
@@ -380,8 +380,8 @@ def test_a_locked_row_neither_overtakes_nor_holds_up_other_locks(table: JobTable
     with engine.begin() as conn:
         for id_ in (first, second):
             conn.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {id_} FOR UPDATE")
-        assert take(table, 1) == [other]
-    assert take(table) == [first]
+        assert claim_ids(table, 1) == [other]
+    assert claim_ids(table) == [first]
 
 
 @SERVERS
@@ -392,9 +392,9 @@ def test_a_late_commit_is_overtaken_and_then_goes_first(table: JobTable, engine:
         del row["id"]
         [late] = conn.execute(schema.job.insert().values(row)).inserted_primary_key
         second, _ = add(table, 2, priority=0)
-        assert take(table) == [second]
+        assert claim_ids(table) == [second]
     table.change(second, state="succeeded")
-    assert take(table) == [late]
+    assert claim_ids(table) == [late]
 
 
 @pytest.mark.sql
@@ -505,7 +505,7 @@ def test_a_backlog_leaves_out_the_jobs_behind_a_back_off(app: App, live: JobTabl
     live.add(run_at=now - 2 * HOUR)
     add(live, lock="held", ordered=None, state="running", lease_expires_at=now + HOUR, claimed_at=now)
     add(live, 2, lock="held", ordered=None, run_at=now - HOUR)
-    assert take(live) == []
+    assert claim_ids(live) == []
     [problem] = waits(app)
     assert (problem.kind, problem.count, hours_due(app)) == ("backlog", 3, 2)
     assert "2 for a lock" in problem.advice

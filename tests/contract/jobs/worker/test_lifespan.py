@@ -20,28 +20,28 @@ class Shared:
     """The lifespan of an application, two jobs that use what it yields, and what happened in which order."""
 
     def __init__(self) -> None:
-        self.told: list[Any] = []
+        self.calls: list[Any] = []
         self.jobs = JobGroup()
         self.signals = Signals()
 
         @self.jobs.job(max_attempts=1, timeout=30, name="thread")
         def thread(ctx: Context) -> None:
-            self.told.append(("thread", ctx.state.client))
+            self.calls.append(("thread", ctx.state.client))
 
         @self.jobs.job(max_attempts=1, timeout=30, name="task")
         async def task(ctx: Context) -> None:
             self.signals["runs"].set()
             await self.signals["go on"].wait_async()
-            self.told.append(("task", ctx.state.client))
+            self.calls.append(("task", ctx.state.client))
 
         self.thread, self.task = thread, task
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[SimpleNamespace]:
         async with asyncio.timeout(60):  # can only be left by the task that has entered it
-            self.told.append("opened")
+            self.calls.append("opened")
             yield SimpleNamespace(client="client")
-            self.told.append("closed")
+            self.calls.append("closed")
 
 
 @pytest.fixture
@@ -58,11 +58,11 @@ async def test_the_lifespan_opens_first_and_closes_after_the_last_attempt(
     shared.task.enqueue()
     async with app.worker():
         await shared.signals["runs"].wait_async()
-        await wait_until_async(lambda: len(shared.told) == 2)
+        await wait_until_async(lambda: len(shared.calls) == 2)
         app.stop()
         await wait_until_async(lambda: app.health()["status"] == "draining")
         shared.signals["go on"].set()
-    assert shared.told == ["opened", ("thread", "client"), ("task", "client"), "closed"]
+    assert shared.calls == ["opened", ("thread", "client"), ("task", "client"), "closed"]
     await app.aclose()
 
 
@@ -71,11 +71,11 @@ def test_threaded_workers_and_test_drains_run_the_lifespan(app_factory: Callable
     app = app_factory(shared.jobs, lifespan=shared.open)
     shared.thread.enqueue()
     with app.worker_thread():
-        wait_until(lambda: len(shared.told) == 2)
+        wait_until(lambda: len(shared.calls) == 2)
     with TestApp(app) as case:
         shared.thread.enqueue()
         case.drain()
-    assert shared.told == ["opened", ("thread", "client"), "closed"] * 2
+    assert shared.calls == ["opened", ("thread", "client"), "closed"] * 2
 
 
 async def test_nothing_is_claimed_if_the_lifespan_fails_to_open(
@@ -159,4 +159,4 @@ def test_a_unit_test_can_supply_lifespan_state() -> None:
     # contract: K6
     shared = Shared()
     shared.thread.handler(context(state=SimpleNamespace(client="fake")))
-    assert shared.told == [("thread", "fake")]
+    assert shared.calls == [("thread", "fake")]
