@@ -20,21 +20,21 @@ MANY = 20_000
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
+def frozen_table(database: Database) -> Iterator[JobTable]:
     with JobTable(database, wait_ms=60_000) as made:
         yield made
 
 
-def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.Engine) -> None:
+def test_a_poll_reads_only_the_jobs_of_open_batches(frozen_table: JobTable, engine: sa.Engine) -> None:
     # contract: P3, K3, S5
     last = App().declare("last", signature=taking(BatchEnded), max_attempts=1, timeout=5).prepare()
     with engine.begin() as connection:
         ended = {"job": "last", "request": "{}", "created_at": NOON, "ended_at": NOON}
         for _ in range(MANY // 1_000):
             connection.execute(schema.batch.insert(), [ended] * 1_000)
-    batch = table.db.run(begin, last)
-    records = table.add(MANY)
-    table.db.run(add, [(Batch(batch), record) for record in records])
+    batch = frozen_table.db.run(begin, last)
+    records = frozen_table.add(MANY)
+    frozen_table.db.run(add, [(Batch(batch), record) for record in records])
     with engine.begin() as connection:
         connection.execute(
             schema.job.update()
@@ -48,7 +48,7 @@ def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.
             assert read.rows <= 100, read.plans
             assert read.complaints == []
 
-    table.db.run(steps)
+    frozen_table.db.run(steps)
     with engine.connect() as connection:
         waits_for = connection.execute(sa.select(schema.batch.c.waits_for_id).where(schema.batch.c.id == batch))
         assert waits_for.scalar_one() == records[-20]

@@ -23,7 +23,7 @@ RECORDS = 2_000
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
+def frozen_table(database: Database) -> Iterator[JobTable]:
     with JobTable(database) as made:
         yield made
 
@@ -36,7 +36,7 @@ def analyze(engine: sa.Engine) -> None:
 
 
 @pytest.mark.parametrize("fresh", [False, True], ids=["old statistics", "fresh statistics"])
-def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engine, fresh: bool) -> None:
+def test_a_pass_reads_one_cursor_and_one_record(frozen_table: JobTable, engine: sa.Engine, fresh: bool) -> None:
     # contract: S5, T5, T6
     jobs = App()
 
@@ -44,21 +44,21 @@ def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engi
     def tick() -> None: ...
 
     analyze(engine)
-    register(table.db, jobs)
+    register(frozen_table.db, jobs)
     with engine.begin() as connection:
         times = {"cursor_at": NOON, "updated_at": NOON, "next_at": NOON + timedelta(days=1)}
         row = {"request": "", "timing": "", "backlog": "", **times}
         connection.execute(schema.schedule.insert(), [{"id": sql.id_of(str(n)), **row} for n in range(CURSORS)])
-    table.add(RECORDS, job="n" * 1_000)
-    table.clock.move(minutes=1)
-    assert dispatch(table.db, tick) is not None
+    frozen_table.add(RECORDS, job="n" * 1_000)
+    frozen_table.clock.move(minutes=1)
+    assert dispatch(frozen_table.db, tick) is not None
     if fresh:
         analyze(engine)
-    table.db.close()
-    table.clock.move(minutes=1)
-    dispatcher = Dispatcher(Resolver(jobs, table.db), [tick], lambda call: call._request)
-    with table.db.engine().connect() as conn:
-        read = measure(conn, lambda: (sql.poll(conn, table.db), dispatcher.dispatch(conn, table.db))[1])
+    frozen_table.db.close()
+    frozen_table.clock.move(minutes=1)
+    dispatcher = Dispatcher(Resolver(jobs, frozen_table.db), [tick], lambda call: call._request)
+    with frozen_table.db.engine().connect() as conn:
+        read = measure(conn, lambda: (sql.poll(conn, frozen_table.db), dispatcher.dispatch(conn, frozen_table.db))[1])
     assert read.answer.overlapped == {tick.name: 1}
     assert read.rows <= 100, read
     assert read.complaints == [], read

@@ -43,13 +43,15 @@ QUERIES: dict[str, Callable[[sa.Connection, Any], object]] = {
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
+def frozen_table(database: Database) -> Iterator[JobTable]:
     with JobTable(database, wait_ms=60_000) as made:
         yield made
 
 
-def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dialect: str) -> None:  # contract: D7, S5
-    ids, job = table.add(JOBS), schema.job.c
+def test_a_jobs_wait_is_found_by_its_id(
+    frozen_table: JobTable, engine: sa.Engine, dialect: str
+) -> None:  # contract: D7, S5
+    ids, job = frozen_table.add(JOBS), schema.job.c
     step = {"number": 0, "value": "null", "started_at": NOON, "saved_at": NOON, "batch_id": None}
     done = [step | {"job_id": id, "name": "first", "kind": "step", "status": "done"} for id in ids]
     waits = [
@@ -71,17 +73,17 @@ def test_a_jobs_wait_is_found_by_its_id(table: JobTable, engine: sa.Engine, dial
         read = measure(conn, lambda: QUERIES[name](conn, db))
         return max(read.rows, read.pages)
 
-    costs = {name: table.db.run(cost, name) for name in QUERIES}
+    costs = {name: frozen_table.db.run(cost, name) for name in QUERIES}
     assert max(costs.values()) <= 25 * JOBS, costs
     assert max(costs["cancelled"], costs["unread"]) <= JOBS / 8, costs
 
 
 @pytest.mark.parametrize("statistics", ["old", "new"])
 def test_a_claimed_childs_parents_are_found_by_its_id(
-    table: JobTable, engine: sa.Engine, dialect: str, statistics: str
+    frozen_table: JobTable, engine: sa.Engine, dialect: str, statistics: str
 ) -> None:  # contract: U11, S5
     """Each job is the only child of the one before, except every third, which begins a workflow."""
-    ids, job = table.add(3 * JOBS), schema.job.c
+    ids, job = frozen_table.add(3 * JOBS), schema.job.c
     parents = [id for id in ids[:-1] if id % 3]
     batches = [{"id": id, "job": "", "request": "", "created_at": NOON, "parent_id": id} for id in parents]
     members = [{"batch_id": id, "job_id": id + 1} for id in parents]
@@ -96,25 +98,25 @@ def test_a_claimed_childs_parents_are_found_by_its_id(
         conn.execute(schema.cancel.insert(), requests)
         conn.execute(schema.job.update().where(job.id % 3 != 1).values(batch_id=job.id - 1))
     if statistics == "new":
-        with table.db.engine().connect() as conn:
+        with frozen_table.db.engine().connect() as conn:
             for each in (schema.job, schema.batch, schema.batch_job, schema.step, schema.cancel):
                 conn.exec_driver_sql(f"ANALYZE {'TABLE ' * (dialect in {'mariadb', 'mysql'})}{each.name}")
 
-    read = table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [ids[602], ids[605]])))
+    read = frozen_table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [ids[602], ids[605]])))
     assert read.answer.keys() == {ids[601], ids[602]}
     assert max(read.rows, read.pages) <= JOBS / 8, read.plans
 
 
 @pytest.mark.sql("mariadb", "mysql")
 def test_the_children_of_a_first_fan_out_are_checked_without_their_siblings(
-    table: JobTable, engine: sa.Engine, dialect: str
+    frozen_table: JobTable, engine: sa.Engine, dialect: str
 ) -> None:  # contract: U11, S5
     if dialect in {"mariadb", "mysql"}:  # keep the statistics of empty tables
         with engine.begin() as conn:
             for each in (schema.batch, schema.batch_job, schema.step):
                 conn.exec_driver_sql(f"ALTER TABLE {each.name} STATS_AUTO_RECALC = 0")
                 conn.exec_driver_sql(f"ANALYZE TABLE {each.name}")
-    parent, *children = table.add(3 * JOBS)
+    parent, *children = frozen_table.add(3 * JOBS)
     step = {"name": "c", "kind": "children", "status": "waiting", "number": 0, "value": "null"}
     with engine.begin() as conn:
         conn.execute(schema.batch.insert().values(id=7, job="", request="", created_at=NOON, parent_id=parent))
@@ -131,11 +133,11 @@ def test_the_children_of_a_first_fan_out_are_checked_without_their_siblings(
         assert read.rows <= 15 * len(claimed), read.plans
 
     for size in (1, 4, 16, 64):
-        table.db.run(check, children[600 : 600 + size])
+        frozen_table.db.run(check, children[600 : 600 + size])
 
 
 @pytest.mark.databases("postgresql", reason="S5: its plan for a join changes with the data")
-def test_counting_sleeping_workflows_reads_no_finished_job(table: JobTable) -> None:  # contract: S5, H6
+def test_counting_sleeping_workflows_reads_no_finished_job(frozen_table: JobTable) -> None:  # contract: S5, H6
     sleeping = 1_500
     jobs = f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, max_attempts, timeout_ms, state, run_at, finished_at)
@@ -145,13 +147,13 @@ SELECT 'a', 'f', '{{}}', 3, 1000, CASE WHEN mod(n, 10) = 0 THEN 'pending' ELSE '
 INSERT INTO rowlock_step (job_id, name, kind, number, status, value, started_at, saved_at)
 SELECT id, 'nap', 'sleep', 1, CASE state WHEN 'pending' THEN 'waiting' ELSE 'done' END, 'null', now(), now()
   FROM rowlock_job ORDER BY id"""
-    with table.db.engine().connect() as conn:
+    with frozen_table.db.engine().connect() as conn:
         for statement in (jobs, steps, "VACUUM ANALYZE rowlock_job, rowlock_step"):
             conn.exec_driver_sql(statement)
-        read = measure(conn, lambda: counts(conn, table.db, [State.PENDING]))
+        read = measure(conn, lambda: counts(conn, frozen_table.db, [State.PENDING]))
         of_other_job = Filter(values={"waiting": True, "job": "other"})
-        listed = measure(conn, lambda: list_(conn, table.db, of_other_job))
-        scanned = measure(conn, lambda: scan(conn, table.db, of_other_job, limit=50, after=None, timeout_s=60))
+        listed = measure(conn, lambda: list_(conn, frozen_table.db, of_other_job))
+        scanned = measure(conn, lambda: scan(conn, frozen_table.db, of_other_job, limit=50, after=None, timeout_s=60))
     assert [each.waiting for each in read.answer] == [sleeping]
     assert read.rows <= 2 * sleeping, read.plans
     assert listed.answer.items == []

@@ -33,19 +33,19 @@ WAYS = pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls bac
 
 
 @pytest.fixture
-def jobs(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
+def table(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
     with JobTable(migrated_database, real_time=True) as made:
         yield made
 
 
-def cancel(jobs: JobTable, id_: int, db: Store | None = None) -> State:
-    db = db or jobs.db
+def cancel(table: JobTable, id_: int, db: Store | None = None) -> State:
+    db = db or table.db
     return operation.run(db, cancel_one(db, id_))
 
 
-def joined(jobs: JobTable, id_: int, session: Session) -> State:
+def joined(table: JobTable, id_: int, session: Session) -> State:
     """Cancel the job in the caller's transaction, which stays open."""
-    return operation.run(jobs.db, cancel_one(jobs.db, id_), session.connection())
+    return operation.run(table.db, cancel_one(table.db, id_), session.connection())
 
 
 def settlement(lease: LeaseRef, state: State, outcome: str, **values: Any) -> Settlement:
@@ -56,8 +56,8 @@ def retry(lease: LeaseRef) -> Settlement:
     return settlement(lease, State.PENDING, "failed", delay_ms=0, category=ErrorCategory.FAILED)
 
 
-def carried(jobs: JobTable) -> list[int]:
-    return [record.id for record in jobs.db.run(apply_cancels).records]
+def carried(table: JobTable) -> list[int]:
+    return [record.id for record in table.db.run(apply_cancels).records]
 
 
 # --- locked rows ------------------------------------------------------------------------------------------------------
@@ -66,75 +66,75 @@ def carried(jobs: JobTable) -> list[int]:
 @SERVERS
 @WAYS
 def test_a_waiting_record_that_somebody_has_locked_counts_as_running(
-    jobs: JobTable, database: Database, how: str
+    table: JobTable, database: Database, how: str
 ) -> None:
     # contract: O4, L2
-    id_, other = jobs.add(2, attempt=1)
+    id_, other = table.add(2, attempt=1)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=id_)
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET headers = '{}', attempt = 0 WHERE id = :id", id=id_)
-        assert cancel(jobs, id_) is State.RUNNING
-        assert carried(jobs) == []  # processing the request doesn't wait either
-        assert [record.id for record in jobs.claim(5)] == [other]
+        assert cancel(table, id_) is State.RUNNING
+        assert carried(table) == []  # processing the request doesn't wait either
+        assert [record.id for record in table.claim(5)] == [other]
         blocker.rollback() if how == "rolls back" else blocker.commit()
-    assert [(record.id, bool(record.cancelled)) for record in jobs.claim(5)] == [(id_, True)]
-    [lease] = [LeaseRef(row.id, row.token, 60_000) for row in jobs.rows([id_])]
-    assert jobs.db.run(settle, [retry(lease)]) == [SettleResult.CANCELLED]
-    assert jobs.row(id_).state == "cancelled"
+    assert [(record.id, bool(record.cancelled)) for record in table.claim(5)] == [(id_, True)]
+    [lease] = [LeaseRef(row.id, row.token, 60_000) for row in table.rows([id_])]
+    assert table.db.run(settle, [retry(lease)]) == [SettleResult.CANCELLED]
+    assert table.row(id_).state == "cancelled"
 
 
 @SERVERS
 @WAYS
-def test_maintenance_applies_a_cancel_if_no_claim_does(jobs: JobTable, database: Database, how: str) -> None:
+def test_maintenance_applies_a_cancel_if_no_claim_does(table: JobTable, database: Database, how: str) -> None:
     # contract: O4, L2
-    [id_] = jobs.add(run_at=jobs.now() + timedelta(hours=1))
+    [id_] = table.add(run_at=table.now() + timedelta(hours=1))
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=id_)
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET state = 'succeeded', finished_at = run_at WHERE id = :id", id=id_)
-        assert cancel(jobs, id_) is State.RUNNING
-        until = jobs.now()
+        assert cancel(table, id_) is State.RUNNING
+        until = table.now()
         blocker.rollback() if how == "rolls back" else blocker.commit()
-    assert carried(jobs) == ([] if how == "changes it" else [id_])
-    row = jobs.row(id_)
+    assert carried(table) == ([] if how == "changes it" else [id_])
+    row = table.row(id_)
     assert row.state == ("succeeded" if how == "changes it" else "cancelled")
-    assert how == "changes it" or until <= row.finished_at <= jobs.now()
-    assert jobs.cancels() == {}
+    assert how == "changes it" or until <= row.finished_at <= table.now()
+    assert table.cancels() == {}
 
 
 @SERVERS
 @WAYS
 def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
-    jobs: JobTable, database: Database, how: str
+    table: JobTable, database: Database, how: str
 ) -> None:
     # contract: O4, L1, L2
-    [lease] = jobs.running(lease=timedelta(seconds=-1))
+    [lease] = table.running(lease=timedelta(seconds=-1))
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=lease.id)
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET headers = '{}' WHERE id = :id", id=lease.id)
-        assert cancel(jobs, lease.id) is State.RUNNING
-        assert carried(jobs) == []
+        assert cancel(table, lease.id) is State.RUNNING
+        assert carried(table) == []
         blocker.rollback() if how == "rolls back" else blocker.commit()
     late = settlement(lease, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
-    assert jobs.db.run(settle_one, late) is SettleResult.LOST
-    before = jobs.now()
-    assert carried(jobs) == [lease.id]
-    row = jobs.row(lease.id)
+    assert table.db.run(settle_one, late) is SettleResult.LOST
+    before = table.now()
+    assert carried(table) == [lease.id]
+    row = table.row(lease.id)
     assert (row.state, row.token) == ("cancelled", None)
-    assert before <= row.finished_at <= jobs.now()
+    assert before <= row.finished_at <= table.now()
 
 
 @SERVERS
-def test_an_uncommitted_cancel_blocks_only_its_own_job(jobs: JobTable, database: Database, engine: sa.Engine) -> None:
+def test_an_uncommitted_cancel_blocks_only_its_own_job(table: JobTable, database: Database, engine: sa.Engine) -> None:
     # contract: O4, C2
-    first, second = jobs.add(2)
+    first, second = table.add(2)
     with Session(engine) as session:
-        assert joined(jobs, first, session) is State.CANCELLED
-        assert [record.id for record in jobs.claim(5)] == [second]
+        assert joined(table, first, session) is State.CANCELLED
+        assert [record.id for record in table.claim(5)] == [second]
         session.rollback()
-    assert [(record.id, bool(record.cancelled)) for record in jobs.claim(5)] == [(first, False)]
+    assert [(record.id, bool(record.cancelled)) for record in table.claim(5)] == [(first, False)]
 
 
 # --- a cancel that is committed later ---------------------------------------------------------------------------------
@@ -142,23 +142,23 @@ def test_an_uncommitted_cancel_blocks_only_its_own_job(jobs: JobTable, database:
 
 @SERVERS
 @pytest.mark.parametrize("claimed", [False, True])
-def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engine: sa.Engine, claimed: bool) -> None:
+def test_a_retry_settles_while_the_cancel_is_not_committed(table: JobTable, engine: sa.Engine, claimed: bool) -> None:
     # contract: O4
-    [lease] = jobs.running()
+    [lease] = table.running()
     with Session(engine) as session:
-        assert joined(jobs, lease.id, session) is State.RUNNING
-        assert jobs.db.run(settle, [retry(lease)]) == [SettleResult.SETTLED]
+        assert joined(table, lease.id, session) is State.RUNNING
+        assert table.db.run(settle, [retry(lease)]) == [SettleResult.SETTLED]
         if claimed:
-            [record] = jobs.claim()
+            [record] = table.claim()
             assert (record.id, bool(record.cancelled)) == (lease.id, False)
         session.commit()
     if not claimed:
-        [record] = jobs.claim()
+        [record] = table.claim()
         assert (record.id, bool(record.cancelled)) == (lease.id, True)
-    assert jobs.db.run(cancel_requested, [lease.id]) == {lease.id}  # its worker sees it
+    assert table.db.run(cancel_requested, [lease.id]) == {lease.id}  # its worker sees it
     again = LeaseRef(record.id, record.token, record.lease_ms)
-    assert jobs.db.run(settle, [retry(again)]) == [SettleResult.CANCELLED]
-    assert jobs.claim() == []
+    assert table.db.run(settle, [retry(again)]) == [SettleResult.CANCELLED]
+    assert table.claim() == []
 
 
 @SERVERS
@@ -172,91 +172,91 @@ def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engin
     ],
 )
 def test_the_record_ends_while_the_cancel_is_not_committed(
-    jobs: JobTable, engine: sa.Engine, state: State, values: dict[str, Any], end: str
+    table: JobTable, engine: sa.Engine, state: State, values: dict[str, Any], end: str
 ) -> None:
     # contract: O4
-    [lease] = jobs.running(key="k")
+    [lease] = table.running(key="k")
     with Session(engine) as session:
-        assert joined(jobs, lease.id, session) is State.RUNNING
-        assert jobs.db.run(settle, [settlement(lease, state, "x", **values)]) == [SettleResult.SETTLED]
-        jobs.add(key="k")
+        assert joined(table, lease.id, session) is State.RUNNING
+        assert table.db.run(settle, [settlement(lease, state, "x", **values)]) == [SettleResult.SETTLED]
+        table.add(key="k")
         session.commit()
-    assert carried(jobs) == ([lease.id] if end == "cancelled" else [])
-    assert jobs.row(lease.id).state == end
-    assert jobs.cancels() == {}
+    assert carried(table) == ([lease.id] if end == "cancelled" else [])
+    assert table.row(lease.id).state == end
+    assert table.cancels() == {}
 
 
 # --- another life -----------------------------------------------------------------------------------------------------
 
 
-def replay(jobs: JobTable, id_: int) -> None:
-    assert operation.run(jobs.db, bulk.change_one(Replay(jobs.db, {}), id_)).count == 1
+def replay(table: JobTable, id_: int) -> None:
+    assert operation.run(table.db, bulk.change_one(Replay(table.db, {}), id_)).count == 1
 
 
 @pytest.mark.parametrize("category", ["failed", "rejected"])
-def test_a_replay_deletes_a_stale_cancel_request(jobs: JobTable, category: str) -> None:
+def test_a_replay_deletes_a_stale_cancel_request(table: JobTable, category: str) -> None:
     # contract: O4, O2
-    [lease] = jobs.running()
-    cancel(jobs, lease.id)
-    jobs.change(lease.id, state="dead", lease_expires_at=None, error_category=category)
-    replay(jobs, lease.id)
-    assert (carried(jobs), jobs.cancels()) == ([], {})
-    [record] = jobs.claim()
+    [lease] = table.running()
+    cancel(table, lease.id)
+    table.change(lease.id, state="dead", lease_expires_at=None, error_category=category)
+    replay(table, lease.id)
+    assert (carried(table), table.cancels()) == ([], {})
+    [record] = table.claim()
     assert (record.id, bool(record.cancelled)) == (lease.id, False)
-    assert cancel(jobs, lease.id) is State.RUNNING  # the replayed job can be cancelled again
-    assert list(jobs.cancels()) == [lease.id]
+    assert cancel(table, lease.id) is State.RUNNING  # the replayed job can be cancelled again
+    assert list(table.cancels()) == [lease.id]
 
 
 @SERVERS
-def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: Database) -> None:
+def test_cancel_processing_skips_a_concurrent_replay(table: JobTable, database: Database) -> None:
     # contract: O4, O2
-    [lease] = jobs.running()
-    cancel(jobs, lease.id)
-    jobs.change(lease.id, state="dead", lease_expires_at=None, error_category="failed")
+    [lease] = table.running()
+    cancel(table, lease.id)
+    table.change(lease.id, state="dead", lease_expires_at=None, error_category="failed")
     with Blocker(database) as blocker:  # a replay in an open transaction
         blocker.lock_row("rowlock_job", id=lease.id)
         blocker.execute(
             "UPDATE rowlock_job SET state = 'pending', finished_at = NULL, attempt = 0 WHERE id = :id", id=lease.id
         )
-        assert carried(jobs) == []
-        assert list(jobs.cancels()) == [lease.id]  # the job is locked, so the request is kept
+        assert carried(table) == []
+        assert list(table.cancels()) == [lease.id]  # the job is locked, so the request is kept
         blocker.execute("DELETE FROM rowlock_cancel WHERE job_id = :id", id=lease.id)
-        assert carried(jobs) == []
+        assert carried(table) == []
         blocker.commit()
-    assert (jobs.row(lease.id).state, jobs.cancels()) == ("pending", {})
+    assert (table.row(lease.id).state, table.cancels()) == ("pending", {})
 
 
 @SERVERS
 @pytest.mark.parametrize("state", ["dead", "succeeded"])
-def test_a_locked_cancel_request_is_skipped(jobs: JobTable, database: Database, state: str) -> None:
+def test_a_locked_cancel_request_is_skipped(table: JobTable, database: Database, state: str) -> None:
     # contract: O4
-    first, second = jobs.running(2)
+    first, second = table.running(2)
     for lease in (first, second):
-        cancel(jobs, lease.id)
-        jobs.change(lease.id, state=state, lease_expires_at=None)
+        cancel(table, lease.id)
+        table.change(lease.id, state=state, lease_expires_at=None)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_cancel", job_id=first.id)
-        assert carried(jobs) == ([second.id] if state == "dead" else [])
-    assert carried(jobs) == ([first.id] if state == "dead" else [])
-    assert jobs.cancels() == {}
+        assert carried(table) == ([second.id] if state == "dead" else [])
+    assert carried(table) == ([first.id] if state == "dead" else [])
+    assert table.cancels() == {}
 
 
 # --- all at once ------------------------------------------------------------------------------------------------------
 
 
-def test_cancelled_jobs_never_run_under_concurrency(jobs: JobTable) -> None:
+def test_cancelled_jobs_never_run_under_concurrency(table: JobTable) -> None:
     # contract: O4, L1, L6
-    ids = jobs.add(60, max_attempts=10_000)
+    ids = table.add(60, max_attempts=10_000)
     told: dict[int, float] = {}
     given: list[tuple[float, int]] = []
     done: list[tuple[float, int, SettleResult]] = []
-    others = [jobs.another() for _ in range(5)]
+    others = [table.another() for _ in range(5)]
 
     def work(db: Store) -> None:
         """Claim jobs and settle each as a retry, until all are cancelled."""
-        while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in jobs.rows()):
+        while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in table.rows()):
             begun = time.monotonic()
-            records = db.run(claim, jobs.scope(), 7)
+            records = db.run(claim, table.scope(), 7)
             given.extend((begun, record.id) for record in records if not record.cancelled)
             mine = [retry(LeaseRef(record.id, record.token, 60_000)) for record in records]
             while mine:
@@ -267,18 +267,18 @@ def test_cancelled_jobs_never_run_under_concurrency(jobs: JobTable) -> None:
 
     def ask(db: Store) -> None:
         for id_ in random.Random(5).sample(ids, len(ids)):
-            cancel(jobs, id_, db=db)
+            cancel(table, id_, db=db)
             told[id_] = time.monotonic()
 
     def mop(db: Store) -> None:
-        while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in jobs.rows()):
+        while len(told) < len(ids) or any(row.state in {"pending", "running"} for row in table.rows()):
             db.run(apply_cancels)
 
     roles: list[tuple[Callable[[Store], None], Store]] = [(work, db) for db in others[:3]]
     in_threads(*(lambda role=role, db=db: role(db) for role, db in [*roles, (ask, others[3]), (mop, others[4])]))
-    assert {row.state for row in jobs.rows(ids)} == {"cancelled"}
+    assert {row.state for row in table.rows(ids)} == {"cancelled"}
     assert [id_ for begun, id_ in given if begun > told[id_]] == []
     assert [each for each in done if each[0] > told[each[1]] and each[2] is SettleResult.SETTLED] == []
     assert SettleResult.LOST not in {verdict for _, _, verdict in done}
-    jobs.db.run(apply_cancels)
-    assert jobs.cancels() == {}
+    table.db.run(apply_cancels)
+    assert table.cancels() == {}

@@ -1,10 +1,10 @@
 """The job table of a test's database, with the store's functions and a clock that the test moves.
 
-with JobTable(database) as jobs:
-    first, second = jobs.add(2, priority=5)
-    [record] = jobs.claim(1)
-    jobs.clock.move(seconds=61)
-    assert jobs.row(first).state == "running"
+with JobTable(database) as table:
+    first, second = table.add(2, priority=5)
+    [record] = table.claim(1)
+    table.clock.move(seconds=61)
+    assert table.row(first).state == "running"
 """
 
 from __future__ import annotations

@@ -79,7 +79,7 @@ def app(app_factory: Callable[..., App], jobs: JobGroup, ping: Any) -> App:
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as opened:
         yield opened
 
@@ -88,66 +88,66 @@ def take(table: JobTable, token: str, db: Store | None = None, *, early: bool = 
     return (db or table.db).run(sweep_lease.take, token, EVERY, early=early)
 
 
-def test_one_worker_sweeps_per_hour(table: JobTable) -> None:
+def test_one_worker_sweeps_per_hour(frozen_table: JobTable) -> None:
     # contract: N3
-    other = table.another()
-    first = take(table, "one")
+    other = frozen_table.another()
+    first = take(frozen_table, "one")
     assert first is not None
-    assert take(table, "two", other) is None
-    assert take(table, "two", other, early=True) is None
-    assert take(table, "one") is not None  # the holder can take its lease again, as after a failure
-    table.db.run(sweep_lease.release, replace(first, position={"t#0": "2020"}), EVERY)
-    assert take(table, "two", other) is None
+    assert take(frozen_table, "two", other) is None
+    assert take(frozen_table, "two", other, early=True) is None
+    assert take(frozen_table, "one") is not None  # the holder can take its lease again, as after a failure
+    frozen_table.db.run(sweep_lease.release, replace(first, position={"t#0": "2020"}), EVERY)
+    assert take(frozen_table, "two", other) is None
     assert other.run(sweep_lease.peek, EVERY)[0] == EVERY.total_seconds()
-    table.clock.move(hours=1)
+    frozen_table.clock.move(hours=1)
     assert other.run(sweep_lease.peek, EVERY)[0] == 0
-    second = take(table, "two", other)
+    second = take(frozen_table, "two", other)
     assert second is not None
     assert second.position == {"t#0": "2020"}
 
 
-def test_a_killed_sweepers_lease_expires(table: JobTable) -> None:
+def test_a_killed_sweepers_lease_expires(frozen_table: JobTable) -> None:
     # contract: N3
-    killed = take(table, "killed")
+    killed = take(frozen_table, "killed")
     assert killed is not None
-    table.clock.move(seconds=sweep_lease.LEASE.total_seconds() - 1)
-    assert take(table, "two") is None
-    table.db.run(sweep_lease.renew, killed)
-    table.clock.move(seconds=2)
-    assert take(table, "two") is None
-    table.clock.move(seconds=sweep_lease.LEASE.total_seconds())
-    assert take(table, "two") is not None
+    frozen_table.clock.move(seconds=sweep_lease.LEASE.total_seconds() - 1)
+    assert take(frozen_table, "two") is None
+    frozen_table.db.run(sweep_lease.renew, killed)
+    frozen_table.clock.move(seconds=2)
+    assert take(frozen_table, "two") is None
+    frozen_table.clock.move(seconds=sweep_lease.LEASE.total_seconds())
+    assert take(frozen_table, "two") is not None
     with pytest.raises(sweep_lease.SweepLeaseLost):
-        table.db.run(sweep_lease.renew, killed)
-    table.db.run(sweep_lease.release, killed, EVERY)  # has no effect, since "two" holds the lease
-    assert table.db.run(sweep_lease.peek, EVERY)[0] > 0
+        frozen_table.db.run(sweep_lease.renew, killed)
+    frozen_table.db.run(sweep_lease.release, killed, EVERY)  # has no effect, since "two" holds the lease
+    assert frozen_table.db.run(sweep_lease.peek, EVERY)[0] > 0
 
 
-def test_a_wrong_clock_does_not_block_later_sweeps(table: JobTable) -> None:
+def test_a_wrong_clock_does_not_block_later_sweeps(frozen_table: JobTable) -> None:
     # contract: N3
-    table.clock.move(days=3_650)
-    ahead = take(table, "ahead")
+    frozen_table.clock.move(days=3_650)
+    ahead = take(frozen_table, "ahead")
     assert ahead is not None
-    table.clock.time -= timedelta(days=3_650)
-    assert table.db.run(sweep_lease.peek, EVERY)[0] == 0
-    second = take(table, "two")
+    frozen_table.clock.time -= timedelta(days=3_650)
+    assert frozen_table.db.run(sweep_lease.peek, EVERY)[0] == 0
+    second = take(frozen_table, "two")
     assert second is not None
-    table.clock.time += timedelta(days=3_650)
-    table.db.run(sweep_lease.release, second, EVERY)
-    table.clock.time -= timedelta(days=3_650)
-    assert table.db.run(sweep_lease.peek, EVERY)[0] == 0
-    assert take(table, "three") is not None
+    frozen_table.clock.time += timedelta(days=3_650)
+    frozen_table.db.run(sweep_lease.release, second, EVERY)
+    frozen_table.clock.time -= timedelta(days=3_650)
+    assert frozen_table.db.run(sweep_lease.peek, EVERY)[0] == 0
+    assert take(frozen_table, "three") is not None
 
 
-def test_a_corrupt_sweep_position_is_tolerated(table: JobTable) -> None:
+def test_a_corrupt_sweep_position_is_tolerated(frozen_table: JobTable) -> None:
     # contract: N3
-    first = take(table, "one")
+    first = take(frozen_table, "one")
     assert first is not None
-    table.db.run(sweep_lease.release, first, timedelta(0))
+    frozen_table.db.run(sweep_lease.release, first, timedelta(0))
     for text in ("nonsense", "[1]", "[" * 9_999, "null"):
-        with table.db.engine().connect() as conn:
+        with frozen_table.db.engine().connect() as conn:
             conn.execute(schema.sweep.update().values(position=text))
-        again = take(table, "one", early=True)
+        again = take(frozen_table, "one", early=True)
         assert again is not None
         assert again.position == {}
 

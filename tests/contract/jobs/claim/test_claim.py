@@ -31,7 +31,7 @@ SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C2: SQ
 
 
 @pytest.fixture
-def jobs(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -49,17 +49,19 @@ def hold(operator: Blocker, where: str) -> None:
     assert operator.execute(f"SELECT id FROM rowlock_job {index} WHERE {where} FOR UPDATE")
 
 
-def test_candidates_that_have_changed_since_the_read_are_not_taken(jobs: JobTable) -> None:
+def test_candidates_that_have_changed_since_the_read_are_not_taken(frozen_table: JobTable) -> None:
     # contract: C4
-    _, delayed, exhausted, replaced, unchanged = jobs.add(5)
-    jobs.peek()
-    candidates = jobs.db.run(jobs.db.dialect.read_front, jobs.scope(), {READY: 5}, suspects=SuspectPolicy.ALL)
-    jobs.claim(1)
-    jobs.change(delayed, run_at=NOON + timedelta(hours=1))
-    jobs.change(exhausted, attempt=5)
-    jobs.change(replaced, fingerprint="e" * 64)
-    with jobs.db.engine().connect() as conn, jobs.db.transaction(conn):
-        taken = jobs.db.dialect.take(conn, jobs.db, jobs.scope(), candidates, 5)
+    _, delayed, exhausted, replaced, unchanged = frozen_table.add(5)
+    frozen_table.peek()
+    candidates = frozen_table.db.run(
+        frozen_table.db.dialect.read_front, frozen_table.scope(), {READY: 5}, suspects=SuspectPolicy.ALL
+    )
+    frozen_table.claim(1)
+    frozen_table.change(delayed, run_at=NOON + timedelta(hours=1))
+    frozen_table.change(exhausted, attempt=5)
+    frozen_table.change(replaced, fingerprint="e" * 64)
+    with frozen_table.db.engine().connect() as conn, frozen_table.db.transaction(conn):
+        taken = frozen_table.db.dialect.take(conn, frozen_table.db, frozen_table.scope(), candidates, 5)
     assert [record.id for record in taken] == [unchanged]
 
 
@@ -67,7 +69,7 @@ def test_candidates_that_have_changed_since_the_read_are_not_taken(jobs: JobTabl
 
 
 @pytest.mark.parametrize("limit", [1, 7, 100])
-def test_the_order_is_priority_then_run_at_then_id_over_all_jobs(jobs: JobTable, limit: int) -> None:
+def test_the_order_is_priority_then_run_at_then_id_over_all_jobs(frozen_table: JobTable, limit: int) -> None:
     # contract: C2
     dice = random.Random(limit)
     rows = []
@@ -89,12 +91,12 @@ def test_the_order_is_priority_then_run_at_then_id_over_all_jobs(jobs: JobTable,
                 "handed_back": 0,
             }
         )
-    ids = jobs.add_rows(rows)
+    ids = frozen_table.add_rows(rows)
     expected = [
         id_ for _, _, id_ in sorted((row["priority"], row["run_at"], id_) for row, id_ in zip(rows, ids, strict=True))
     ]
     claimed: list[int] = []
-    while batch := jobs.claim(limit, jobs=("a", "b", "c")):
+    while batch := frozen_table.claim(limit, jobs=("a", "b", "c")):
         assert len(batch) <= limit
         claimed += [record.id for record in batch]
     assert claimed == expected
@@ -102,60 +104,68 @@ def test_the_order_is_priority_then_run_at_then_id_over_all_jobs(jobs: JobTable,
 
 @pytest.mark.parametrize("limit", [20, 40, 200])
 @pytest.mark.rest
-def test_the_order_holds_when_one_of_many_jobs_has_all_the_old_records(jobs: JobTable, limit: int) -> None:
+def test_the_order_holds_when_one_of_many_jobs_has_all_the_old_records(frozen_table: JobTable, limit: int) -> None:
     # contract: C2
     names = "bcdefgh"
-    late = [id_ for n, name in enumerate(names) for id_ in jobs.add(job=name, run_at=NOON - timedelta(seconds=50 - n))]
-    early = [jobs.add(run_at=NOON - timedelta(seconds=400 - n))[0] for n in range(60)]
+    late = [
+        id_
+        for n, name in enumerate(names)
+        for id_ in frozen_table.add(job=name, run_at=NOON - timedelta(seconds=50 - n))
+    ]
+    early = [frozen_table.add(run_at=NOON - timedelta(seconds=400 - n))[0] for n in range(60)]
     claimed: list[int] = []
-    while batch := jobs.claim(limit, jobs=(*names, "a")):
+    while batch := frozen_table.claim(limit, jobs=(*names, "a")):
         claimed += [record.id for record in batch]
     assert claimed == early + late
 
 
-def test_future_jobs_and_other_queues_do_not_hide_due_jobs(jobs: JobTable) -> None:
+def test_future_jobs_and_other_queues_do_not_hide_due_jobs(frozen_table: JobTable) -> None:
     # contract: C2
-    jobs.add(1_000, priority=0, run_at=NOON + timedelta(microseconds=1))
-    jobs.add(1_000, priority=0, queue="other")
-    due = jobs.add(3, priority=200)
-    assert jobs.peek().due
-    assert [record.id for record in jobs.claim(10)] == due
-    assert jobs.claim(10) == []
-    seen = jobs.peek()
+    frozen_table.add(1_000, priority=0, run_at=NOON + timedelta(microseconds=1))
+    frozen_table.add(1_000, priority=0, queue="other")
+    due = frozen_table.add(3, priority=200)
+    assert frozen_table.peek().due
+    assert [record.id for record in frozen_table.claim(10)] == due
+    assert frozen_table.claim(10) == []
+    seen = frozen_table.peek()
     assert not seen.due
     assert 0 < seen.wait <= 0.000_001
-    jobs.clock.move(seconds=1)
-    assert len(jobs.claim(10)) == 10
+    frozen_table.clock.move(seconds=1)
+    assert len(frozen_table.claim(10)) == 10
 
 
-def test_a_job_is_due_exactly_at_run_at(jobs: JobTable) -> None:
+def test_a_job_is_due_exactly_at_run_at(frozen_table: JobTable) -> None:
     # contract: C2
-    [exact] = jobs.add(run_at=NOON)
-    assert jobs.peek().due
-    assert [record.id for record in jobs.claim(5)] == [exact]
+    [exact] = frozen_table.add(run_at=NOON)
+    assert frozen_table.peek().due
+    assert [record.id for record in frozen_table.claim(5)] == [exact]
 
 
 @SERVERS
-def test_a_concurrent_claim_gets_the_remaining_jobs_without_waiting(jobs: JobTable) -> None:
+def test_a_concurrent_claim_gets_the_remaining_jobs_without_waiting(frozen_table: JobTable) -> None:
     # contract: C2
-    ids = jobs.add(10)
-    jobs.add(5, run_at=NOON + timedelta(hours=1))
-    other = jobs.another()
-    jobs.peek()  # the first call stores the version set
-    with jobs.db.engine().connect() as conn, jobs.db.transaction(conn):
-        first = claim(conn, jobs.db, jobs.scope(), 4)
+    ids = frozen_table.add(10)
+    frozen_table.add(5, run_at=NOON + timedelta(hours=1))
+    other = frozen_table.another()
+    frozen_table.peek()  # the first call stores the version set
+    with frozen_table.db.engine().connect() as conn, frozen_table.db.transaction(conn):
+        first = claim(conn, frozen_table.db, frozen_table.scope(), 4)
         assert [record.id for record in first] == ids[:4]
-        second = jobs.claim(10, db=other)  # would wait or get fewer jobs if the first claim locked extra rows
+        second = frozen_table.claim(10, db=other)  # would wait or get fewer jobs if the first claim locked extra rows
         assert [record.id for record in second] == ids[4:]
 
 
 @SERVERS
-def test_a_claim_locks_what_it_returns_and_nothing_else(jobs: JobTable, database: Database) -> None:
+def test_a_claim_locks_what_it_returns_and_nothing_else(frozen_table: JobTable, database: Database) -> None:
     # contract: C2
-    ids = jobs.add(40) + jobs.add(20, run_at=NOON + timedelta(hours=1)) + jobs.add(20, queue="other")
-    ids += jobs.add(20, job="b", priority=0) + jobs.add(5, attempt=5)
-    with jobs.db.engine().connect() as conn, jobs.db.transaction(conn):
-        mine = {record.id for record in claim(conn, jobs.db, jobs.scope(), 6)}
+    ids = (
+        frozen_table.add(40)
+        + frozen_table.add(20, run_at=NOON + timedelta(hours=1))
+        + frozen_table.add(20, queue="other")
+    )
+    ids += frozen_table.add(20, job="b", priority=0) + frozen_table.add(5, attempt=5)
+    with frozen_table.db.engine().connect() as conn, frozen_table.db.transaction(conn):
+        mine = {record.id for record in claim(conn, frozen_table.db, frozen_table.scope(), 6)}
         assert len(mine) == 6
         with Blocker(database) as operator:
             locked = operator.execute("SELECT id FROM rowlock_job ORDER BY id FOR UPDATE SKIP LOCKED")
@@ -168,52 +178,52 @@ def test_a_claim_locks_what_it_returns_and_nothing_else(jobs: JobTable, database
 
 
 @SERVERS
-def test_a_row_that_an_operator_holds_is_skipped(jobs: JobTable, database: Database) -> None:
+def test_a_row_that_an_operator_holds_is_skipped(frozen_table: JobTable, database: Database) -> None:
     # contract: C2
-    held, *free = jobs.add(4)
+    held, *free = frozen_table.add(4)
     with Blocker(database) as operator:
         operator.lock_row("rowlock_job", id=held)
-        assert [record.id for record in jobs.claim(2)] == free[:2]
-        assert [record.id for record in jobs.claim(2)] == free[2:]
-        assert jobs.claim(2) == []
+        assert [record.id for record in frozen_table.claim(2)] == free[:2]
+        assert [record.id for record in frozen_table.claim(2)] == free[2:]
+        assert frozen_table.claim(2) == []
         operator.rollback()
-    assert [record.id for record in jobs.claim(2)] == [held]
+    assert [record.id for record in frozen_table.claim(2)] == [held]
 
 
 @SERVERS
 @pytest.mark.parametrize("limit", [1, 5])
-def test_many_locked_rows_do_not_hide_later_jobs(jobs: JobTable, database: Database, limit: int) -> None:
+def test_many_locked_rows_do_not_hide_later_jobs(frozen_table: JobTable, database: Database, limit: int) -> None:
     # contract: C2
-    jobs.add(200, priority=50)
-    jobs.add(100, priority=50, job="b")
-    free = jobs.add(3, priority=50) + jobs.add(3, priority=60, job="b")
+    frozen_table.add(200, priority=50)
+    frozen_table.add(100, priority=50, job="b")
+    free = frozen_table.add(3, priority=50) + frozen_table.add(3, priority=60, job="b")
     with Blocker(database) as operator:
         hold(operator, f"id < {free[0]}")
-        got = [record.id for record in jobs.claim(limit, jobs=("a", "b"))]
+        got = [record.id for record in frozen_table.claim(limit, jobs=("a", "b"))]
         assert got == free[: len(got)]
-        got += [record.id for record in jobs.claim(limit, jobs=("a", "b"))]
+        got += [record.id for record in frozen_table.claim(limit, jobs=("a", "b"))]
         assert got == free[: min(2 * limit, 6)]
 
 
 # --- C3, C4: what a claim takes -----------------------------------------------------------------------------------
 
 
-def test_a_claim_takes_at_most_what_it_was_asked_for(jobs: JobTable) -> None:
+def test_a_claim_takes_at_most_what_it_was_asked_for(frozen_table: JobTable) -> None:
     # contract: C3
-    jobs.add(50)
-    assert jobs.claim(0) == []
-    assert jobs.db.run(claim, jobs.scope(jobs=()), 5) == []
-    assert len(jobs.claim(7)) == 7
-    assert sorted(row.state for row in jobs.rows()) == ["pending"] * 43 + ["running"] * 7
+    frozen_table.add(50)
+    assert frozen_table.claim(0) == []
+    assert frozen_table.db.run(claim, frozen_table.scope(jobs=()), 5) == []
+    assert len(frozen_table.claim(7)) == 7
+    assert sorted(row.state for row in frozen_table.rows()) == ["pending"] * 43 + ["running"] * 7
 
 
 @pytest.mark.foundation("A claim counts the attempt and makes a token")
-def test_taking_ownership_counts_the_attempt_in_the_same_step(jobs: JobTable) -> None:
+def test_taking_ownership_counts_the_attempt_in_the_same_step(frozen_table: JobTable) -> None:
     # contract: C4
-    [id_] = jobs.add(key="k", headers='{"a":"b"}', payload='{"x":"é"}', max_attempts=3, timeout_ms=1_234)
-    with statements(jobs.db.engine()) as sent:
-        [record] = jobs.claim(1)
-    row = jobs.row(id_)
+    [id_] = frozen_table.add(key="k", headers='{"a":"b"}', payload='{"x":"é"}', max_attempts=3, timeout_ms=1_234)
+    with statements(frozen_table.db.engine()) as sent:
+        [record] = frozen_table.claim(1)
+    row = frozen_table.row(id_)
     assert (row.state, row.attempt, row.token) == ("running", 1, record.token)
     assert (row.lease_expires_at, row.claimed_at) == (NOON + timedelta(milliseconds=LEASE_MS), NOON)
     assert row.claimed_by == "tester:1"
@@ -226,19 +236,19 @@ def test_taking_ownership_counts_the_attempt_in_the_same_step(jobs: JobTable) ->
     payload, headers = record.payload, record.headers
     assert (payload if isinstance(payload, bytes) else payload.encode()) == '{"x":"é"}'.encode()
     assert (headers if isinstance(headers, bytes) else str(headers).encode()) == b'{"a":"b"}'
-    assert jobs.db.dialect.from_db(record.run_at) == NOON - timedelta(minutes=1)
+    assert frozen_table.db.dialect.from_db(record.run_at) == NOON - timedelta(minutes=1)
 
 
 @pytest.mark.foundation("A claim counts the attempt and makes a token")
-def test_each_record_and_each_claim_has_a_token_of_its_own(jobs: JobTable) -> None:
+def test_each_record_and_each_claim_has_a_token_of_its_own(frozen_table: JobTable) -> None:
     # contract: L1
-    [first] = jobs.add()
-    tokens = [record.token for record in jobs.claim(1)]
-    jobs.add(20)
-    tokens += [record.token for record in jobs.claim(30)]
-    jobs.clock.move(seconds=61)
-    assert len(jobs.rescue()) == 21
-    again = jobs.claim(30)
+    [first] = frozen_table.add()
+    tokens = [record.token for record in frozen_table.claim(1)]
+    frozen_table.add(20)
+    tokens += [record.token for record in frozen_table.claim(30)]
+    frozen_table.clock.move(seconds=61)
+    assert len(frozen_table.rescue()) == 21
+    again = frozen_table.claim(30)
     tokens += [record.token for record in again]
     assert len(set(tokens)) == len(tokens) == 42
     assert all(len(token) >= 24 for token in tokens)
@@ -246,7 +256,7 @@ def test_each_record_and_each_claim_has_a_token_of_its_own(jobs: JobTable) -> No
 
 
 @pytest.mark.usefixtures("unhurried_claims")
-def test_each_kind_of_claim_takes_only_the_jobs_that_can_start(jobs: JobTable) -> None:
+def test_each_kind_of_claim_takes_only_the_jobs_that_can_start(frozen_table: JobTable) -> None:
     # contract: C2, C3, C4, C5, E11, O4, O5
     versions = VersionSet({("a", FINGERPRINT): LEASE_MS, ("b", FINGERPRINT): 1_500})
     later, earlier = NOON + timedelta(microseconds=1), NOON - timedelta(hours=1)
@@ -272,19 +282,19 @@ def test_each_kind_of_claim_takes_only_the_jobs_that_can_start(jobs: JobTable) -
         ids: list[int] = []
         for n, columns in enumerate([each | {"priority": 0} for each in refused] + due):
             lock = {"wait_key": LIMITED, "lock_name": str(n)} if queue == "locks" else {}
-            ids += jobs.add(**{"queue": queue} | lock | columns)
+            ids += frozen_table.add(**{"queue": queue} | lock | columns)
         wanted = ids[:-4:-1]
-        jobs.db.run(jobs.db.dialect.note_cancels, wanted[-1:], None)
+        frozen_table.db.run(frozen_table.db.dialect.note_cancels, wanted[-1:], None)
         leases = JobLeases(ClaimScope(queue, versions, "tester:1", by_version=queue == "by version"))
         request, before = (
             ClaimRequest(suspects=SuspectPolicy.SHARED, includes_limited=queue == "locks"),
-            jobs.rows(ids[:-3]),
+            frozen_table.rows(ids[:-3]),
         )
 
-        execute(jobs, schema.pause.insert().values(queue=queue, paused_at=NOON))
-        assert jobs.db.run(leases.claim, 3, request) == [], queue
-        execute(jobs, schema.pause.update().values(queue="other " + queue).where(schema.pause.c.queue == queue))
-        claimed = jobs.db.run(leases.claim, 3, request)
+        execute(frozen_table, schema.pause.insert().values(queue=queue, paused_at=NOON))
+        assert frozen_table.db.run(leases.claim, 3, request) == [], queue
+        execute(frozen_table, schema.pause.update().values(queue="other " + queue).where(schema.pause.c.queue == queue))
+        claimed = frozen_table.db.run(leases.claim, 3, request)
 
         told = [(r.id, r.attempt, r.lease_ms, r.suspect, r.has_steps, bool(r.cancelled)) for r in claimed]
         assert told == [
@@ -292,137 +302,145 @@ def test_each_kind_of_claim_takes_only_the_jobs_that_can_start(jobs: JobTable) -
             (wanted[1], 1, LEASE_MS, 0, True, False),
             (wanted[2], 1, 1_500, 0, False, True),
         ], queue
-        assert [(row.token, row.attempt, row.lease_expires_at) for row in jobs.rows(wanted)[::-1]] == [
+        assert [(row.token, row.attempt, row.lease_expires_at) for row in frozen_table.rows(wanted)[::-1]] == [
             (r.token, r.attempt, NOON + timedelta(milliseconds=r.lease_ms)) for r in claimed
         ], queue
-        assert jobs.rows(ids[:-3]) == before, queue
+        assert frozen_table.rows(ids[:-3]) == before, queue
 
 
-def execute(jobs: JobTable, statement: sa.Executable) -> None:
-    jobs.db.run(lambda conn, _: conn.execute(statement).close())
+def execute(table: JobTable, statement: sa.Executable) -> None:
+    table.db.run(lambda conn, _: conn.execute(statement).close())
 
 
 @pytest.mark.usefixtures("unhurried_claims")
-def test_jobs_with_and_without_locks_share_the_slots_and_the_one_suspect(jobs: JobTable) -> None:
+def test_jobs_with_and_without_locks_share_the_slots_and_the_one_suspect(frozen_table: JobTable) -> None:
     # contract: C3, F1
     def add(lock: str | None = None, **columns: Any) -> int:
-        return jobs.add(lock_name=lock, **({"wait_key": LIMITED} if lock else {}), **columns)[0]
+        return frozen_table.add(lock_name=lock, **({"wait_key": LIMITED} if lock else {}), **columns)[0]
 
     suspect, _, blocked, plain, locked = add("a", suspicion=1), add(suspicion=1), add("a"), add(), add("b")
-    jobs.add(2)
+    frozen_table.add(2)
 
-    claimed = jobs.db.run(
-        JobLeases(jobs.scope()).claim, 3, ClaimRequest(suspects=SuspectPolicy.ONE, includes_limited=True)
+    claimed = frozen_table.db.run(
+        JobLeases(frozen_table.scope()).claim, 3, ClaimRequest(suspects=SuspectPolicy.ONE, includes_limited=True)
     )
 
     assert [(record.id, record.limited) for record in claimed] == [(suspect, True), (locked, True), (plain, False)]
-    assert jobs.states().count("running") == 3
+    assert frozen_table.states().count("running") == 3
 
     add(suspicion=2, priority=1)
-    claimed = jobs.db.run(
-        JobLeases(jobs.scope()).claim, 9, ClaimRequest(suspects=SuspectPolicy.ONE, includes_limited=True)
+    claimed = frozen_table.db.run(
+        JobLeases(frozen_table.scope()).claim, 9, ClaimRequest(suspects=SuspectPolicy.ONE, includes_limited=True)
     )
     assert [record.suspect for record in claimed] == [2, 0, 0]
-    assert jobs.row(blocked).wait_key not in (READY, LIMITED)  # it is on a wait list
-    jobs.change(suspect, state="succeeded")
-    jobs.db.run(JobLeases(jobs.scope()).claim, 9, ClaimRequest(includes_limited=True))
-    assert (jobs.row(blocked).state, jobs.row(blocked).wait_key) == ("running", LIMITED)
+    assert frozen_table.row(blocked).wait_key not in (READY, LIMITED)  # it is on a wait list
+    frozen_table.change(suspect, state="succeeded")
+    frozen_table.db.run(JobLeases(frozen_table.scope()).claim, 9, ClaimRequest(includes_limited=True))
+    assert (frozen_table.row(blocked).state, frozen_table.row(blocked).wait_key) == ("running", LIMITED)
 
 
-def test_a_search_finds_only_the_jobs_that_each_claim_still_holds(jobs: JobTable) -> None:
+def test_a_search_finds_only_the_jobs_that_each_claim_still_holds(frozen_table: JobTable) -> None:
     # contract: C9
-    tickets, source = [ClaimTicket() for _ in range(3)], jobs.scope()
-    plain, limited, expired, settled, moved, second, _ = jobs.add(7)
-    jobs.db.run(claim, replace(source, ticket=tickets[0]), 5)
-    jobs.db.run(claim, replace(source, ticket=tickets[2]), 1)
-    jobs.db.run(claim, replace(source, claimed_by="tester:2"), 1)
-    jobs.change(limited, wait_key=LIMITED, lock_name="a")
-    jobs.change(expired, lease_expires_at=NOON)
-    jobs.change(settled, state="succeeded")
-    jobs.change(moved, queue="other")
+    tickets, source = [ClaimTicket() for _ in range(3)], frozen_table.scope()
+    plain, limited, expired, settled, moved, second, _ = frozen_table.add(7)
+    frozen_table.db.run(claim, replace(source, ticket=tickets[0]), 5)
+    frozen_table.db.run(claim, replace(source, ticket=tickets[2]), 1)
+    frozen_table.db.run(claim, replace(source, claimed_by="tester:2"), 1)
+    frozen_table.change(limited, wait_key=LIMITED, lock_name="a")
+    frozen_table.change(expired, lease_expires_at=NOON)
+    frozen_table.change(settled, state="succeeded")
+    frozen_table.change(moved, queue="other")
 
-    found = jobs.db.run(JobLeases(source).find_claimed, tickets)
+    found = frozen_table.db.run(JobLeases(source).find_claimed, tickets)
 
     assert [ticket.is_used for ticket in tickets] == [True, False, True]
     assert [{(record.id, record.token, record.limited) for record in each} for each in found] == [
-        {(id_, jobs.row(id_).token, id_ == limited) for id_ in ids} for ids in ([plain, limited], [], [second])
+        {(id_, frozen_table.row(id_).token, id_ == limited) for id_ in ids} for ids in ([plain, limited], [], [second])
     ]
 
 
-def test_each_job_gets_its_own_lease_duration(jobs: JobTable) -> None:
+def test_each_job_gets_its_own_lease_duration(frozen_table: JobTable) -> None:
     # contract: L2
-    jobs.add(2)
-    jobs.add(2, job="b")
+    frozen_table.add(2)
+    frozen_table.add(2, job="b")
     both = ClaimScope("default", VersionSet({("a", FINGERPRINT): LEASE_MS, ("b", FINGERPRINT): 1_500}), "tester:1")
-    claimed = jobs.db.run(claim, both, 10)
+    claimed = frozen_table.db.run(claim, both, 10)
     leases = {record.job: record.lease_ms for record in claimed}
     assert leases == {"a": LEASE_MS, "b": 1_500}
-    for row in jobs.rows():
+    for row in frozen_table.rows():
         assert row.lease_expires_at == NOON + timedelta(milliseconds=leases[row.job])
 
 
 # --- C5: what no claim may take -----------------------------------------------------------------------------------
 
 
-def test_exhausted_jobs_do_not_count_towards_the_claim_limit(jobs: JobTable) -> None:
+def test_exhausted_jobs_do_not_count_towards_the_claim_limit(frozen_table: JobTable) -> None:
     # contract: C5
-    jobs.add(500, priority=0, attempt=5, max_attempts=5)
-    jobs.add(100, priority=0, attempt=9, max_attempts=5)
-    jobs.add(20, priority=0, max_attempts=0)
-    good = jobs.add(3)
-    assert [record.id for record in jobs.claim(3)] == good
-    assert jobs.claim(3) == []
+    frozen_table.add(500, priority=0, attempt=5, max_attempts=5)
+    frozen_table.add(100, priority=0, attempt=9, max_attempts=5)
+    frozen_table.add(20, priority=0, max_attempts=0)
+    good = frozen_table.add(3)
+    assert [record.id for record in frozen_table.claim(3)] == good
+    assert frozen_table.claim(3) == []
 
 
-def test_exhausted_jobs_are_failed_in_bounded_batches(jobs: JobTable) -> None:
+def test_exhausted_jobs_are_failed_in_bounded_batches(frozen_table: JobTable) -> None:
     # contract: C5
-    spent = jobs.add(7, attempt=5, max_attempts=5) + jobs.add(2, attempt=101, max_attempts=100, queue="nobody's")
-    absurd = jobs.add(1, max_attempts=0) + jobs.add(1, max_attempts=-3) + jobs.add(1, attempt=200, max_attempts=150)
-    left = jobs.add(2) + jobs.add(1, job="unknown") + jobs.add(1, run_at=NOON + timedelta(days=1))
-    assert len(jobs.fail_exhausted(limit=5)) == 5
-    assert len(jobs.fail_exhausted(limit=5)) == 5
-    assert len(jobs.fail_exhausted(limit=5)) == 2
-    assert jobs.fail_exhausted() == []
-    for row in jobs.rows(spent):
+    spent = frozen_table.add(7, attempt=5, max_attempts=5) + frozen_table.add(
+        2, attempt=101, max_attempts=100, queue="nobody's"
+    )
+    absurd = (
+        frozen_table.add(1, max_attempts=0)
+        + frozen_table.add(1, max_attempts=-3)
+        + frozen_table.add(1, attempt=200, max_attempts=150)
+    )
+    left = (
+        frozen_table.add(2) + frozen_table.add(1, job="unknown") + frozen_table.add(1, run_at=NOON + timedelta(days=1))
+    )
+    assert len(frozen_table.fail_exhausted(limit=5)) == 5
+    assert len(frozen_table.fail_exhausted(limit=5)) == 5
+    assert len(frozen_table.fail_exhausted(limit=5)) == 2
+    assert frozen_table.fail_exhausted() == []
+    for row in frozen_table.rows(spent):
         assert (row.state, row.error_category, row.finished_at) == ("dead", "attempts_exhausted", NOON)
-    for row in jobs.rows(absurd):
+    for row in frozen_table.rows(absurd):
         assert (row.state, row.error_category, row.finished_at) == ("blocked", "invalid_policy", NOON)
-    assert {row.state for row in jobs.rows(left)} == {"pending"}
+    assert {row.state for row in frozen_table.rows(left)} == {"pending"}
 
 
-def test_fail_exhausted_returns_the_affected_jobs(jobs: JobTable) -> None:
+def test_fail_exhausted_returns_the_affected_jobs(frozen_table: JobTable) -> None:
     # contract: C5
-    [spent] = jobs.add(attempt=5, max_attempts=5, queue="q")
-    [absurd] = jobs.add(max_attempts=0, job="b")
-    told = {record.id: record for record in jobs.fail_exhausted()}
+    [spent] = frozen_table.add(attempt=5, max_attempts=5, queue="q")
+    [absurd] = frozen_table.add(max_attempts=0, job="b")
+    told = {record.id: record for record in frozen_table.fail_exhausted()}
     assert (told[spent].state, told[spent].category, told[spent].queue) == ("dead", "attempts_exhausted", "q")
     assert (told[absurd].state, told[absurd].category, told[absurd].job) == ("blocked", "invalid_policy", "b")
 
 
 @SERVERS
-def test_fail_exhausted_skips_rows_that_somebody_holds(jobs: JobTable, database: Database) -> None:
+def test_fail_exhausted_skips_rows_that_somebody_holds(frozen_table: JobTable, database: Database) -> None:
     # contract: C5
-    held, free = jobs.add(2, attempt=5, max_attempts=5)
+    held, free = frozen_table.add(2, attempt=5, max_attempts=5)
     with Blocker(database) as operator:
         operator.lock_row("rowlock_job", id=held)
-        assert [record.id for record in jobs.fail_exhausted()] == [free]
+        assert [record.id for record in frozen_table.fail_exhausted()] == [free]
         operator.execute("UPDATE rowlock_job SET attempt = 0 WHERE id = :id", id=held)
         operator.commit()
-    assert jobs.fail_exhausted() == []
-    assert jobs.row(held).state == "pending"
+    assert frozen_table.fail_exhausted() == []
+    assert frozen_table.row(held).state == "pending"
 
 
 @SERVERS
-def test_fail_exhausted_and_rescue_page_past_locked_rows(jobs: JobTable, database: Database) -> None:
+def test_fail_exhausted_and_rescue_page_past_locked_rows(frozen_table: JobTable, database: Database) -> None:
     # contract: C5
-    jobs.add(30, attempt=5, max_attempts=5)
-    jobs.running(30, lease=timedelta(seconds=-2))
-    [spent] = jobs.add(attempt=5, max_attempts=5, queue="behind")
-    [expired] = jobs.running(lease=timedelta(seconds=-1), queue="behind")
+    frozen_table.add(30, attempt=5, max_attempts=5)
+    frozen_table.running(30, lease=timedelta(seconds=-2))
+    [spent] = frozen_table.add(attempt=5, max_attempts=5, queue="behind")
+    [expired] = frozen_table.running(lease=timedelta(seconds=-1), queue="behind")
     with Blocker(database) as operator:
         hold(operator, f"id < {spent}")
-        assert [record.id for record in jobs.fail_exhausted(limit=10)] == [spent]
-        assert [record.id for record in jobs.rescue(limit=10)] == [expired.id]
+        assert [record.id for record in frozen_table.fail_exhausted(limit=10)] == [spent]
+        assert [record.id for record in frozen_table.rescue(limit=10)] == [expired.id]
 
 
 # --- C7: READ COMMITTED; SQLite's idle poll -----------------------------------------------------------------------
@@ -474,111 +492,113 @@ async def test_own_transactions_are_read_committed_whatever_the_default(database
 
 
 @pytest.mark.databases("sqlite", reason="C7: only SQLite locks the whole database")
-def test_polling_takes_no_write_lock(jobs: JobTable, database: Database) -> None:
+def test_polling_takes_no_write_lock(frozen_table: JobTable, database: Database) -> None:
     # contract: C7
-    jobs.add(run_at=NOON + timedelta(hours=1))
-    jobs.peek()  # the first call stores the version set
+    frozen_table.add(run_at=NOON + timedelta(hours=1))
+    frozen_table.peek()  # the first call stores the version set
     with Blocker(database) as writer:
         writer.begin()
-        assert not jobs.peek().due
-        assert asyncio.run(in_writer_thread(jobs)) is False
-        assert jobs.db.run(fail_exhausted) == []  # nothing is exhausted, so it only reads
-        assert jobs.rescue() == []
+        assert not frozen_table.peek().due
+        assert asyncio.run(in_writer_thread(frozen_table)) is False
+        assert frozen_table.db.run(fail_exhausted) == []  # nothing is exhausted, so it only reads
+        assert frozen_table.rescue() == []
 
 
-async def in_writer_thread(jobs: JobTable) -> bool:
-    return (await jobs.db.aread(peek, jobs.scope())).due
+async def in_writer_thread(table: JobTable) -> bool:
+    return (await table.db.aread(peek, table.scope())).due
 
 
 @pytest.mark.databases("sqlite", reason="C7: only SQLite locks the whole database")
-def test_a_claim_with_nothing_due_waits_for_no_writer(jobs: JobTable, database: Database) -> None:
+def test_a_claim_with_nothing_due_waits_for_no_writer(frozen_table: JobTable, database: Database) -> None:
     # contract: C7: also one that was not preceded by a look, as after another claim, or after a failure
-    jobs.add(run_at=NOON + timedelta(hours=1))
-    jobs.peek()  # the first call stores the version set
+    frozen_table.add(run_at=NOON + timedelta(hours=1))
+    frozen_table.peek()  # the first call stores the version set
     with Blocker(database) as writer:
         writer.begin()
-        assert jobs.claim() == []
+        assert frozen_table.claim() == []
 
 
 # --- what was claimed before --------------------------------------------------------------------------------------
 
 
-def test_claim_order_holds_after_many_claims(jobs: JobTable) -> None:  # contract: C2, K2
-    jobs.add(120)
-    assert len(jobs.claim(120, jobs="ab")) == 120
+def test_claim_order_holds_after_many_claims(frozen_table: JobTable) -> None:  # contract: C2, K2
+    frozen_table.add(120)
+    assert len(frozen_table.claim(120, jobs="ab")) == 120
     [urgent], [other], [back], [next_] = (
-        jobs.add(priority=5),
-        jobs.add(job="b"),
-        jobs.add(run_at=NOON - timedelta(minutes=5)),  # as the record of a dead worker comes back
-        jobs.add(),
+        frozen_table.add(priority=5),
+        frozen_table.add(job="b"),
+        frozen_table.add(run_at=NOON - timedelta(minutes=5)),  # as the record of a dead worker comes back
+        frozen_table.add(),
     )
-    first = [record.id for record in jobs.claim(1, jobs="ab")]
+    first = [record.id for record in frozen_table.claim(1, jobs="ab")]
     assert first == [urgent]
-    assert [record.id for record in jobs.claim(10, jobs="ab")] == [back, other, next_]
+    assert [record.id for record in frozen_table.claim(10, jobs="ab")] == [back, other, next_]
 
 
 @SERVERS
-def test_a_late_commit_is_found_by_the_next_claim(jobs: JobTable, database: Database) -> None:
+def test_a_late_commit_is_found_by_the_next_claim(frozen_table: JobTable, database: Database) -> None:
     # contract: C2
     with Blocker(database) as request:
         request.execute(
             "INSERT INTO rowlock_job (job, fingerprint, payload, run_at, created_at, max_attempts, timeout_ms)"
             f" VALUES ('a', '{FINGERPRINT}', 'late', '2020-01-01', '2020-01-01', 3, 1000)"
         )
-        jobs.add(300)
-        assert [len(jobs.claim(150)) for _ in range(2)] == [150, 150]
+        frozen_table.add(300)
+        assert [len(frozen_table.claim(150)) for _ in range(2)] == [150, 150]
         request.commit()
-    assert [record.payload for record in jobs.claim(5)] == ["late"]
+    assert [record.payload for record in frozen_table.claim(5)] == ["late"]
 
 
 # --- version sets -------------------------------------------------------------------------------------------------
 
 
-def test_a_lost_version_set_is_stored_again(jobs: JobTable) -> None:
+def test_a_lost_version_set_is_stored_again(frozen_table: JobTable) -> None:
     # contract: S7, K2
-    jobs.add(2)
-    assert jobs.claim(jobs="ab")
-    jobs.db.run(lambda conn, _: conn.execute(schema.version_set.delete().where(schema.version_set.c.job == "a")))
-    jobs.clock.move(seconds=10)
-    assert jobs.claim(jobs="ab")
+    frozen_table.add(2)
+    assert frozen_table.claim(jobs="ab")
+    frozen_table.db.run(
+        lambda conn, _: conn.execute(schema.version_set.delete().where(schema.version_set.c.job == "a"))
+    )
+    frozen_table.clock.move(seconds=10)
+    assert frozen_table.claim(jobs="ab")
 
 
 @pytest.mark.main("sqlite")
 @pytest.mark.parametrize(("round_trip_s", "period_s"), [(1.0, 30), (0.09, 10)])
 def test_the_checks_of_a_poll_are_further_apart_on_a_slow_server(
-    jobs: JobTable, round_trip_s: float, period_s: int
+    frozen_table: JobTable, round_trip_s: float, period_s: int
 ) -> None:
     # contract: K3
     def statements_after(seconds: int) -> int:
-        jobs.clock.move(seconds=seconds)
-        with statements(jobs.db.engine()) as sent:
-            jobs.peek()
+        frozen_table.clock.move(seconds=seconds)
+        with statements(frozen_table.db.engine()) as sent:
+            frozen_table.peek()
         return len(sent)
 
-    jobs.db.round_trip.seconds = round_trip_s
-    jobs.peek()
+    frozen_table.db.round_trip.seconds = round_trip_s
+    frozen_table.peek()
     without_checks = statements_after(0)
     assert statements_after(period_s - 1) == without_checks
     assert statements_after(1) == without_checks + 2
 
 
-def test_a_worker_that_freezes_while_it_stores_its_version_set_stops_no_other(jobs: JobTable) -> None:
+def test_a_worker_that_freezes_while_it_stores_its_version_set_stops_no_other(frozen_table: JobTable) -> None:
     # contract: S5
-    jobs.wait_ms = 1_000
-    ids, other, claimed = jobs.add(), jobs.another(), list[int]()
+    frozen_table.wait_ms = 1_000
+    ids, other, claimed = frozen_table.add(), frozen_table.another(), list[int]()
 
-    @sa.event.listens_for(jobs.db.engine(), "after_cursor_execute")
+    @sa.event.listens_for(frozen_table.db.engine(), "after_cursor_execute")
     def freeze(_conn: object, _cursor: object, statement: str, *_: object) -> None:
         if "INTO rowlock_version_set" in statement:
-            claimed.extend(record.id for record in jobs.claim(db=other))
+            claimed.extend(record.id for record in frozen_table.claim(db=other))
 
-    jobs.peek()
+    frozen_table.peek()
     assert claimed == ids
 
 
-def test_a_version_set_in_use_stays_younger_than_its_retention(jobs: JobTable) -> None:
+def test_a_version_set_in_use_stays_younger_than_its_retention(frozen_table: JobTable) -> None:
     # contract: S7
-    jobs.peek()
-    now = jobs.clock.move(days=2)
-    jobs.peek()
-    assert jobs.db.run(lambda conn, _: conn.scalar(sa.select(schema.version_set.c.stored_at))) == now
+    frozen_table.peek()
+    now = frozen_table.clock.move(days=2)
+    frozen_table.peek()
+    assert frozen_table.db.run(lambda conn, _: conn.scalar(sa.select(schema.version_set.c.stored_at))) == now

@@ -81,7 +81,7 @@ def e(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[Events]:
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -355,58 +355,62 @@ def test_children_of_a_workflow_without_an_ordered_lock_wait_for_their_turn(e: E
 
 
 @pytest.mark.sql
-def test_a_claim_starts_one_job_of_a_lock_and_releases_the_next(table: JobTable) -> None:  # contract: F7
-    ids = [id_ for priority in (3, 2, 1) for id_ in add(table, priority=priority)]
+def test_a_claim_starts_one_job_of_a_lock_and_releases_the_next(frozen_table: JobTable) -> None:  # contract: F7
+    ids = [id_ for priority in (3, 2, 1) for id_ in add(frozen_table, priority=priority)]
     for id_ in ids:
-        assert (claim_ids(table), claim_ids(table)) == ([id_], [])
-        table.change(id_, state="succeeded")
+        assert (claim_ids(frozen_table), claim_ids(frozen_table)) == ([id_], [])
+        frozen_table.change(id_, state="succeeded")
 
 
-def test_jobs_on_a_wait_list_make_way_for_an_older_one(table: JobTable) -> None:  # contract: F7
-    [holder] = add(table, ordered=None)
-    assert claim_ids(table) == [holder]
-    [first] = add(table, priority=200)
-    add(table, 30)
-    assert claim_ids(table) == []
-    table.change(holder, state="succeeded")
-    assert claim_ids(table, 1) == [first]
+def test_jobs_on_a_wait_list_make_way_for_an_older_one(frozen_table: JobTable) -> None:  # contract: F7
+    [holder] = add(frozen_table, ordered=None)
+    assert claim_ids(frozen_table) == [holder]
+    [first] = add(frozen_table, priority=200)
+    add(frozen_table, 30)
+    assert claim_ids(frozen_table) == []
+    frozen_table.change(holder, state="succeeded")
+    assert claim_ids(frozen_table, 1) == [first]
 
 
 @SERVERS
-def test_a_locked_row_neither_overtakes_nor_holds_up_other_locks(table: JobTable, engine: sa.Engine) -> None:
+def test_a_locked_row_neither_overtakes_nor_holds_up_other_locks(frozen_table: JobTable, engine: sa.Engine) -> None:
     # contract: F7
-    first, second, _ = add(table, 3)
-    [other] = add(table, lock="b")
+    first, second, _ = add(frozen_table, 3)
+    [other] = add(frozen_table, lock="b")
     with engine.begin() as conn:
         for id_ in (first, second):
             conn.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {id_} FOR UPDATE")
-        assert claim_ids(table, 1) == [other]
-    assert claim_ids(table) == [first]
+        assert claim_ids(frozen_table, 1) == [other]
+    assert claim_ids(frozen_table) == [first]
 
 
 @SERVERS
-def test_a_late_commit_is_overtaken_and_then_goes_first(table: JobTable, engine: sa.Engine) -> None:  # contract: F7
-    [sample] = add(table, lock="sample", state="succeeded")
+def test_a_late_commit_is_overtaken_and_then_goes_first(
+    frozen_table: JobTable, engine: sa.Engine
+) -> None:  # contract: F7
+    [sample] = add(frozen_table, lock="sample", state="succeeded")
     with engine.begin() as conn:
-        row = {**table.row(sample)._asdict(), "lock_name": "a", "state": "pending", "finished_at": None}
+        row = {**frozen_table.row(sample)._asdict(), "lock_name": "a", "state": "pending", "finished_at": None}
         del row["id"]
         [late] = conn.execute(schema.job.insert().values(row)).inserted_primary_key
-        second, _ = add(table, 2, priority=0)
-        assert claim_ids(table) == [second]
-    table.change(second, state="succeeded")
-    assert claim_ids(table) == [late]
+        second, _ = add(frozen_table, 2, priority=0)
+        assert claim_ids(frozen_table) == [second]
+    frozen_table.change(second, state="succeeded")
+    assert claim_ids(frozen_table) == [late]
 
 
 @pytest.mark.sql
-def test_a_pass_releases_only_the_first_job_of_each_lock(table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pass_releases_only_the_first_job_of_each_lock(
+    frozen_table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: F7
     monkeypatch.setattr(order_sql, "PAGE", 3)
     lengths = {"a": 7, "B": 1, "b": 2, "b ": 2, "é": 1}
-    firsts = [add(table, number, lock, wait_key=OUT_OF_TURN)[0] for lock, number in lengths.items()]
+    firsts = [add(frozen_table, number, lock, wait_key=OUT_OF_TURN)[0] for lock, number in lengths.items()]
     after, pages = order_sql.START, 0
     while not pages or after != order_sql.START:
-        after, pages = table.db.run(order_sql.release_first_jobs, after).after, pages + 1
-    assert [row.id for row in table.rows() if row.wait_key == LIMITED] == firsts
+        after, pages = frozen_table.db.run(order_sql.release_first_jobs, after).after, pages + 1
+    assert [row.id for row in frozen_table.rows() if row.wait_key == LIMITED] == firsts
     assert pages == 3
 
 
@@ -417,7 +421,7 @@ HOUR = timedelta(hours=1)
 
 
 @pytest.fixture
-def live(migrated_database: Database) -> Iterator[JobTable]:
+def table(migrated_database: Database) -> Iterator[JobTable]:
     """A table on the real clock, from which the metrics take their ages."""
     with JobTable(migrated_database, real_time=True) as opened:
         yield opened
@@ -436,24 +440,24 @@ def hours_due(app: App) -> int:
 
 @pytest.mark.sql
 @pytest.mark.parametrize("wait_key", [LIMITED, OUT_OF_TURN])
-def test_the_first_job_waits_from_the_end_of_its_predecessor(app: App, live: JobTable, wait_key: str) -> None:
+def test_the_first_job_waits_from_the_end_of_its_predecessor(app: App, table: JobTable, wait_key: str) -> None:
     # contract: F7, H6, O8
-    now = live.now()
-    [previous] = add(live, state="succeeded", finished_at=now)
-    add(live, lock="b", state="succeeded", finished_at=now)
-    add(live, ordered=None, state="succeeded", finished_at=now)
-    add(live, run_at=now - 5 * HOUR, wait_key=wait_key)
-    add(live, 3, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
+    now = table.now()
+    [previous] = add(table, state="succeeded", finished_at=now)
+    add(table, lock="b", state="succeeded", finished_at=now)
+    add(table, ordered=None, state="succeeded", finished_at=now)
+    add(table, run_at=now - 5 * HOUR, wait_key=wait_key)
+    add(table, 3, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
     assert ([each.kind for each in waits(app)], hours_due(app)) == (["out_of_turn"], 0)
 
     for hours_ago, waited in ((2, 2), (7, 5)):
-        live.change(previous, finished_at=now - hours_ago * HOUR)
+        table.change(previous, finished_at=now - hours_ago * HOUR)
         assert ([(each.kind, each.count) for each in waits(app)], hours_due(app)) == ([("backlog", 1)], waited)
 
 
 @pytest.mark.sql
-def test_a_line_that_stands_still_for_a_day_needs_a_person(app: App, live: JobTable) -> None:  # contract: F7, O8
-    now = live.now()
+def test_a_line_that_stands_still_for_a_day_needs_a_person(app: App, table: JobTable) -> None:  # contract: F7, O8
+    now = table.now()
 
     def alarms(max_wait: str = "5m") -> list[int | None]:
         assert [each.kind for each in waits(app)] == ["out_of_turn"]
@@ -461,51 +465,51 @@ def test_a_line_that_stands_still_for_a_day_needs_a_person(app: App, live: JobTa
         return [each.job_id for each in problems if each.kind == "out_of_turn" and each.needs_attention]
 
     # This line is far behind, but it moves.
-    add(live, lock="moves", state="succeeded", finished_at=now - HOUR)
-    add(live, lock="moves", state="cancelled", finished_at=now - 700 * HOUR)
-    add(live, lock="moves", run_at=now + HOUR)
-    add(live, 2, lock="moves", run_at=now - 720 * HOUR, wait_key=OUT_OF_TURN)
-    add(live, state="succeeded", finished_at=now - 30 * HOUR)
-    [first] = add(live, run_at=now + 9_000 * HOUR)
-    [second] = add(live, run_at=now - 23 * HOUR, wait_key=OUT_OF_TURN)
+    add(table, lock="moves", state="succeeded", finished_at=now - HOUR)
+    add(table, lock="moves", state="cancelled", finished_at=now - 700 * HOUR)
+    add(table, lock="moves", run_at=now + HOUR)
+    add(table, 2, lock="moves", run_at=now - 720 * HOUR, wait_key=OUT_OF_TURN)
+    add(table, state="succeeded", finished_at=now - 30 * HOUR)
+    [first] = add(table, run_at=now + 9_000 * HOUR)
+    [second] = add(table, run_at=now - 23 * HOUR, wait_key=OUT_OF_TURN)
     assert alarms() == []
 
-    live.change(second, run_at=now - 25 * HOUR)
+    table.change(second, run_at=now - 25 * HOUR)
     assert (alarms(), alarms("2h"), alarms("26h")) == ([first], [first], [])
 
 
-def test_an_autoscaler_sees_the_job_of_a_killed_worker(app: App, live: JobTable) -> None:  # contract: F7, H6
+def test_an_autoscaler_sees_the_job_of_a_killed_worker(app: App, table: JobTable) -> None:  # contract: F7, H6
     """The FAQ advises to keep a worker while jobs are due or running."""
-    long_ago = live.now() - HOUR
-    add(live, state="running", claimed_at=long_ago, lease_expires_at=long_ago)
-    add(live, 2, run_at=long_ago, wait_key=OUT_OF_TURN)
+    long_ago = table.now() - HOUR
+    add(table, state="running", claimed_at=long_ago, lease_expires_at=long_ago)
+    add(table, 2, run_at=long_ago, wait_key=OUT_OF_TURN)
     [jobs] = [each for each in Backlog(app).read() if each.name == "rowlock_jobs"]
     counts = {sample.labels["state"]: sample.value for sample in jobs.samples if sample.value}
     assert (counts, hours_due(app)) == ({"due": 2, "running": 1}, 0)
 
 
 @pytest.mark.sql
-def test_many_lines_that_advance_are_a_backlog(app: App, live: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_lines_that_advance_are_a_backlog(app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: F7, O8
     monkeypatch.setattr(ordered_backlog, "MAX_LINES", 2)
     for lock, kind in (("a", "out_of_turn"), ("b", "out_of_turn"), ("c", "backlog")):
-        add(live, lock=lock, state="succeeded", finished_at=live.now())
-        add(live, lock=lock, run_at=live.now() - HOUR)
+        add(table, lock=lock, state="succeeded", finished_at=table.now())
+        add(table, lock=lock, run_at=table.now() - HOUR)
         assert [each.kind for each in waits(app)] == [kind]
 
 
 @pytest.mark.sql
-def test_a_backlog_leaves_out_the_jobs_behind_a_back_off(app: App, live: JobTable) -> None:  # contract: F7, H6, O8
-    now = live.now()
-    add(live, run_at=now + HOUR, attempt=1)
-    add(live, 9, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
+def test_a_backlog_leaves_out_the_jobs_behind_a_back_off(app: App, table: JobTable) -> None:  # contract: F7, H6, O8
+    now = table.now()
+    add(table, run_at=now + HOUR, attempt=1)
+    add(table, 9, run_at=now - 5 * HOUR, wait_key=OUT_OF_TURN)
     assert hours_due(app) == 0
 
     # Two of the three jobs that could start wait for a lock, so more workers are the wrong advice.
-    live.add(run_at=now - 2 * HOUR)
-    add(live, lock="held", ordered=None, state="running", lease_expires_at=now + HOUR, claimed_at=now)
-    add(live, 2, lock="held", ordered=None, run_at=now - HOUR)
-    assert claim_ids(live) == []
+    table.add(run_at=now - 2 * HOUR)
+    add(table, lock="held", ordered=None, state="running", lease_expires_at=now + HOUR, claimed_at=now)
+    add(table, 2, lock="held", ordered=None, run_at=now - HOUR)
+    assert claim_ids(table) == []
     [problem] = waits(app)
     assert (problem.kind, problem.count, hours_due(app)) == ("backlog", 3, 2)
     assert "2 for a lock" in problem.advice

@@ -29,7 +29,7 @@ def app(app_factory: Callable[..., App], database: Database) -> App:
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -49,48 +49,50 @@ def polls(app: App, queue: str, number: int) -> None:
         wait_until(lambda before=before: beat() != before)
 
 
-def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_continue(table: JobTable) -> None:  # contract: O5
-    default = table.add(3)
-    other = table.add(2, queue="other")
-    assert set_pause(table) is True
-    assert set_pause(table) is False
-    assert not table.peek().due
-    assert table.peek().wait is None
-    assert table.claim(10) == []
-    assert [record.id for record in table.claim(10, queue="other")] == other
-    assert {row.state for row in table.rows(default)} == {"pending"}
-    assert set_pause(table, on=False) is True
-    assert set_pause(table, on=False) is False
-    assert table.peek().due
-    assert [record.id for record in table.claim(10)] == default
+def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_continue(
+    frozen_table: JobTable,
+) -> None:  # contract: O5
+    default = frozen_table.add(3)
+    other = frozen_table.add(2, queue="other")
+    assert set_pause(frozen_table) is True
+    assert set_pause(frozen_table) is False
+    assert not frozen_table.peek().due
+    assert frozen_table.peek().wait is None
+    assert frozen_table.claim(10) == []
+    assert [record.id for record in frozen_table.claim(10, queue="other")] == other
+    assert {row.state for row in frozen_table.rows(default)} == {"pending"}
+    assert set_pause(frozen_table, on=False) is True
+    assert set_pause(frozen_table, on=False) is False
+    assert frozen_table.peek().due
+    assert [record.id for record in frozen_table.claim(10)] == default
 
 
-def test_queue_names_are_compared_byte_for_byte(table: JobTable) -> None:  # contract: O5, S5
-    ids = {name: table.add(queue=name)[0] for name in ("café", "Café", "cafe", "café ")}
-    set_pause(table, "café")
+def test_queue_names_are_compared_byte_for_byte(frozen_table: JobTable) -> None:  # contract: O5, S5
+    ids = {name: frozen_table.add(queue=name)[0] for name in ("café", "Café", "cafe", "café ")}
+    set_pause(frozen_table, "café")
     for name, id_ in ids.items():
-        assert [record.id for record in table.claim(queue=name)] == ([] if name == "café" else [id_])
+        assert [record.id for record in frozen_table.claim(queue=name)] == ([] if name == "café" else [id_])
 
 
-def test_pausing_adds_no_read_to_an_idle_poll(table: JobTable) -> None:  # contract: K3, O5
-    table.peek()  # connected
+def test_pausing_adds_no_read_to_an_idle_poll(frozen_table: JobTable) -> None:  # contract: K3, O5
+    frozen_table.peek()  # connected
     for paused in (False, True):
         if paused:
-            set_pause(table)
-        with statements(table.db.engine()) as sent:
-            table.peek()
+            set_pause(frozen_table)
+        with statements(frozen_table.db.engine()) as sent:
+            frozen_table.peek()
         assert len(sent) == 1
 
 
-def test_jobs_of_a_paused_queue_are_still_rescued(table: JobTable) -> None:  # contract: O5, K2
-    [lost] = [lease.id for lease in table.running(lease=timedelta(seconds=1))]
-    [spent] = table.add(attempt=5)
-    set_pause(table)
-    table.clock.move(seconds=2)
-    table.rescue()
-    table.fail_exhausted()
-    assert (table.row(lost).state, table.row(spent).state) == ("pending", "dead")
-    assert table.claim(10) == []
+def test_jobs_of_a_paused_queue_are_still_rescued(frozen_table: JobTable) -> None:  # contract: O5, K2
+    [lost] = [lease.id for lease in frozen_table.running(lease=timedelta(seconds=1))]
+    [spent] = frozen_table.add(attempt=5)
+    set_pause(frozen_table)
+    frozen_table.clock.move(seconds=2)
+    frozen_table.rescue()
+    frozen_table.fail_exhausted()
+    assert (frozen_table.row(lost).state, frozen_table.row(spent).state) == ("pending", "dead")
+    assert frozen_table.claim(10) == []
 
 
 def test_workers_stop_claiming_and_finish_what_is_running(app: App) -> None:  # contract: O5
@@ -194,15 +196,15 @@ async def test_pause_works_from_a_coroutine(app: App, async_engine: Any) -> None
     await app.aclose()
 
 
-def test_queues_are_listed_with_workers_and_counts(app: App, table: JobTable) -> None:  # contract: O1, O5, M2
+def test_queues_are_listed_with_workers_and_counts(app: App, frozen_table: JobTable) -> None:  # contract: O1, O5, M2
     app.queue("declared", workers=7)
 
     @app.job(name="here", max_attempts=1, timeout=1, queue="named")
     def here() -> None:
         pass
 
-    table.add(3, queue="foreign")
-    before = table.now()
+    frozen_table.add(3, queue="foreign")
+    before = frozen_table.now()
     app.queues.pause("unknown")
     found = {info.name: info for info in app.queues.list()}
     assert list(found) == ["declared", "foreign", "named", "unknown"]

@@ -163,10 +163,10 @@ def end_of(kind: str, wait_ms: int, machine: Machine) -> AttemptOutcome:
 
 
 class Machine(RuleBasedStateMachine):
-    def __init__(self, jobs: JobTable, other: Store, engine: sa.Engine) -> None:
+    def __init__(self, table: JobTable, other: Store, engine: sa.Engine) -> None:
         super().__init__()
-        self.jobs, self.engine, self.clock = jobs, engine, jobs.clock
-        self.stores = [jobs.db, other]
+        self.table, self.engine, self.clock = table, engine, table.clock
+        self.stores = [table.db, other]
         self.turn = 0
         self.clock.time = NOON
         self.model = Model()
@@ -174,8 +174,8 @@ class Machine(RuleBasedStateMachine):
         self.tokens: set[str] = set()
         self.operator = ExitStack()
         with engine.begin() as connection:
-            for table in ("rowlock_job", "rowlock_cancel", "rowlock_audit"):
-                connection.exec_driver_sql(f"DELETE FROM {table}")
+            for name in ("rowlock_job", "rowlock_cancel", "rowlock_audit"):
+                connection.exec_driver_sql(f"DELETE FROM {name}")
 
     @property
     def db(self) -> Store:
@@ -303,11 +303,11 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def rescue(self) -> None:
-        assert {record.id: record.state for record in self.jobs.rescue()} == self.model.rescue()
+        assert {record.id: record.state for record in self.table.rescue()} == self.model.rescue()
 
     @rule()
     def fail_exhausted(self) -> None:
-        assert {record.id: record.state for record in self.jobs.fail_exhausted()} == self.model.fail_exhausted()
+        assert {record.id: record.state for record in self.table.fail_exhausted()} == self.model.fail_exhausted()
 
     @rule()
     def carry_out(self) -> None:
@@ -321,7 +321,7 @@ class Machine(RuleBasedStateMachine):
     def set_expiry(self, number: int, wait_ms: int) -> None:
         id_ = self.pick(number, "pending")
         if id_ is not None and id_ not in self.model.locked and self.model.records[id_].compensation is None:
-            self.jobs.change(id_, expires_at=self.clock.time + timedelta(milliseconds=wait_ms))
+            self.table.change(id_, expires_at=self.clock.time + timedelta(milliseconds=wait_ms))
             self.model.records[id_].expires = self.model.now + wait_ms * MS
 
     @rule(number=some, name=st.sampled_from(["add_compensation", "pass_point"]))
@@ -372,14 +372,14 @@ class Machine(RuleBasedStateMachine):
         """Overwrite a pending record's limits, as a manual edit or many deploys would."""
         if (id_ := self.pick(number, "pending")) is None or id_ in self.model.locked:
             return
-        self.jobs.change(id_, max_attempts=most, handed_back=handed_back)
+        self.table.change(id_, max_attempts=most, handed_back=handed_back)
         self.model.records[id_].most, self.model.records[id_].handed_back = most, handed_back
 
-    @precondition(lambda self: not self.model.locked and self.jobs.db.dialect.has_server)
+    @precondition(lambda self: not self.model.locked and self.table.db.dialect.has_server)
     @rule(number=some)
     def lock(self, number: int) -> None:
         if (id_ := self.pick(number, "pending", "running", "blocked")) is not None:
-            self.operator.enter_context(Blocker(self.jobs.database)).lock_row("rowlock_job", id=id_)
+            self.operator.enter_context(Blocker(self.table.database)).lock_row("rowlock_job", id=id_)
             self.model.locked.add(id_)
 
     @precondition(lambda self: self.model.locked)
@@ -422,7 +422,7 @@ class Machine(RuleBasedStateMachine):
         # Alternate between each record's first holder, which has usually lost its lease, and its last holder.
         order = self.holders if self.turn % 2 else reversed(self.holders)
         holders = {holder.id: holder for holder in order}.values()
-        stands = self.jobs.db.run(valid_leases, [(holder.id, holder.token) for holder in holders])
+        stands = self.table.db.run(valid_leases, [(holder.id, holder.token) for holder in holders])
         assert stands == {h.id for h in holders if self.model.owns(h.id, h.token)}
 
     def teardown(self) -> None:
@@ -481,15 +481,15 @@ def _since(moment: Any) -> int | None:
 
 
 @pytest.fixture
-def jobs(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
 
-def walk(jobs: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:
-    other = jobs.another()
+def walk(table: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:
+    other = table.another()
     run_state_machine_as_test(
-        lambda: Machine(jobs, other, engine),
+        lambda: Machine(table, other, engine),
         settings=settings(
             max_examples=examples,
             stateful_step_count=steps,
@@ -501,16 +501,16 @@ def walk(jobs: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:
 
 
 @pytest.mark.rest
-def test_the_store_matches_the_model(jobs: JobTable, engine: sa.Engine) -> None:
+def test_the_store_matches_the_model(frozen_table: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
-    walk(jobs, engine, examples=10, steps=40)
+    walk(frozen_table, engine, examples=10, steps=40)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
-def test_the_store_matches_the_model_in_long_runs(jobs: JobTable, engine: sa.Engine) -> None:
+def test_the_store_matches_the_model_in_long_runs(frozen_table: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
-    walk(jobs, engine, examples=150, steps=60)
+    walk(frozen_table, engine, examples=150, steps=60)
 
 
 # --- every event on every possible row ------------------------------------------------------------------------------
@@ -542,12 +542,12 @@ def row_of(state: str, compensation: str | None, hold: str | None) -> dict[str, 
 
 
 @pytest.mark.rest
-def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contract: L1
-    [id_], accepted = jobs.add(), set[Any]()
+def test_the_database_refuses_impossible_rows(frozen_table: JobTable) -> None:  # contract: L1
+    [id_], accepted = frozen_table.add(), set[Any]()
     states, leases = (*ACTIVE, *STOPPED, "succeeded", "cancelled"), (None, "debounce", "children", "compensation", "x")
     for each in itertools.product(states, (*RUNNABLE, "running", "done", "x"), leases):
         with suppress(sa.exc.DBAPIError):
-            jobs.change(id_, **row_of(*each))
+            frozen_table.change(id_, **row_of(*each))
             accepted.add(each)
     # "x" stands for a later release's value. It passes, unless it breaks a rule of the row's other values.
     later = {
@@ -556,7 +556,7 @@ def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contra
         *itertools.product(["pending"], (*RUNNABLE, "x"), ["x"]),
     }
     assert accepted == POSSIBLE | later
-    jobs.change(id_, **row_of("pending", "x" * 32, "x" * 32) | {"run_at": None})
+    frozen_table.change(id_, **row_of("pending", "x" * 32, "x" * 32) | {"run_at": None})
     for each, wrong in [
         (("pending", "running", "compensation"), {"run_at": NOON}),
         (("pending", None, "children"), {"run_at": NOON}),
@@ -572,12 +572,12 @@ def test_the_database_refuses_impossible_rows(jobs: JobTable) -> None:  # contra
         *(((state, None, None), {"finished_at": NOON if state in ACTIVE else None}) for state in states),
     ]:
         with pytest.raises(sa.exc.DBAPIError, match="rowlock_job_"):
-            jobs.change(id_, **row_of(*each) | wrong)
+            frozen_table.change(id_, **row_of(*each) | wrong)
 
 
-def with_every_row(jobs: JobTable, engine: sa.Engine, most: int = 3, *, in_shutdown: bool = True) -> Machine:
+def with_every_row(table: JobTable, engine: sa.Engine, most: int = 3, *, in_shutdown: bool = True) -> Machine:
     """Return a machine that has each possible row twice: without and with a cancel request."""
-    machine, rows = Machine(jobs, jobs.db, engine), list[dict[str, Any]]()
+    machine, rows = Machine(table, table.db, engine), list[dict[str, Any]]()
     shared = {"job": "a", "fingerprint": FINGERPRINT, "payload": "{}", "max_attempts": most, "timeout_ms": 1}
     for n, (each, category) in enumerate(itertools.product(sorted(POSSIBLE, key=str), ("rejected", "cancelled"))):
         state, compensation, _ = each
@@ -598,9 +598,9 @@ def with_every_row(jobs: JobTable, engine: sa.Engine, most: int = 3, *, in_shutd
         own["expires_at"] = LATER if has_expiry or has_deadline else None
         own["checkpoint_at"] = NOON if has_deadline else None
         rows.append(shared | row_of(*each) | own)
-    machine.model.asked = set(jobs.add_rows(rows)[1::2])
-    jobs.db.run(jobs.db.dialect.note_cancels, sorted(machine.model.asked), None)
-    machine.model.records = {row.id: _record(row) for row in jobs.rows()}
+    machine.model.asked = set(table.add_rows(rows)[1::2])
+    table.db.run(table.db.dialect.note_cancels, sorted(machine.model.asked), None)
+    machine.model.records = {row.id: _record(row) for row in table.rows()}
     running = [(id_, each) for id_, each in machine.model.records.items() if each.state == "running"]
     machine.holders = [Holder(id_, each.token, 1, most, 1_000) for id_, each in running]
     return machine
@@ -614,7 +614,7 @@ def reclaim_all(machine: Machine) -> None:
 
 
 def test_every_transition_matches_the_model_on_every_row(
-    jobs: JobTable, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+    frozen_table: JobTable, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: L1, E4, S3, O2, O3, O4, U20, U21, U22
     applied, apply = set[Transition](), Transition.apply
 
@@ -624,12 +624,12 @@ def test_every_transition_matches_the_model_on_every_row(
 
     monkeypatch.setattr(Transition, "apply", noting)
     for name in [*OPERATIONS, *CHANGES]:
-        machine = with_every_row(jobs, engine)
+        machine = with_every_row(frozen_table, engine)
         for id_ in list(machine.model.records):
             (machine.change if name in CHANGES else machine.operate_on)(name, id_)
         machine.the_table_is_as_the_model_says()
     for kind, most in itertools.product(KINDS, (1, 3)):
-        machine = with_every_row(jobs, engine, most)
+        machine = with_every_row(frozen_table, engine, most)
         machine.settle([(2 * n, kind, 500) for n in range(len(machine.holders))], crossed=False, repeated=False)
         machine.the_table_is_as_the_model_says()
         machine.carry_out()
@@ -642,7 +642,7 @@ def test_every_transition_matches_the_model_on_every_row(
         (lambda machine: machine.enqueue("a", [(str(n), 5, None) for n in range(2 * len(POSSIBLE))], 3, "joined"), 3),
     ]:
         for in_shutdown in (False, True):
-            machine = with_every_row(jobs, engine, most, in_shutdown=in_shutdown)
+            machine = with_every_row(frozen_table, engine, most, in_shutdown=in_shutdown)
             machine.time_passes(1_000)
             event(machine)
             machine.the_table_is_as_the_model_says()

@@ -21,7 +21,7 @@ from support.live import Live
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -31,10 +31,10 @@ def kept(db: Any, id_: int) -> list[FailedAttempt]:
 
 
 @pytest.mark.sql
-def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
+def test_only_unsuccessful_attempts_leave_a_row(frozen_table: JobTable) -> None:
     # contract: S8
-    leases = table.running(7, claimed_by="host:1")
-    began, now = table.now(), table.clock.move(seconds=3)
+    leases = frozen_table.running(7, claimed_by="host:1")
+    began, now = frozen_table.now(), frozen_table.clock.move(seconds=3)
     ends = [
         (
             "failed",
@@ -52,8 +52,8 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
         Settlement(lease.id, lease.token, state, outcome, **more)  # type: ignore[arg-type]
         for lease, (outcome, state, more) in zip(leases, ends, strict=True)
     ]
-    table.db.run(settle, settlements)
-    rows = [kept(table.db, lease.id) for lease in leases]
+    frozen_table.db.run(settle, settlements)
+    rows = [kept(frozen_table.db, lease.id) for lease in leases]
     assert [[each.outcome for each in found] for found in rows] == [
         ["failed"],
         ["retry"],
@@ -69,28 +69,30 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     assert rows[2][0].error_text == "card refused"
     assert rows[3][0].attempt == 1
     # Whoever has lost the record writes nothing.
-    [late] = table.running(lease=timedelta(seconds=-1))
-    table.db.run(settle, [Settlement(late.id, late.token, State.DEAD, "failed", category=ErrorCategory.FAILED)])
-    assert kept(table.db, late.id) == []
+    [late] = frozen_table.running(lease=timedelta(seconds=-1))
+    frozen_table.db.run(settle, [Settlement(late.id, late.token, State.DEAD, "failed", category=ErrorCategory.FAILED)])
+    assert kept(frozen_table.db, late.id) == []
 
 
-def test_a_success_writes_no_attempt_row(table: JobTable) -> None:
+def test_a_success_writes_no_attempt_row(frozen_table: JobTable) -> None:
     # contract: S8
-    leases = table.running(20)
-    with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases])
+    leases = frozen_table.running(20)
+    with statements(frozen_table.db.engine()) as sent:
+        frozen_table.db.run(
+            settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases]
+        )
     assert not [statement for statement in sent if "rowlock_attempt" in statement]
 
 
-def test_an_attempt_that_ended_with_its_worker_leaves_a_row(table: JobTable) -> None:
+def test_an_attempt_that_ended_with_its_worker_leaves_a_row(frozen_table: JobTable) -> None:
     # contract: S8, L7
-    again, last = table.running(2, claimed_by="gone:1", max_attempts=2)
-    table.change(last.id, attempt=2)
-    table.clock.move(minutes=2)
-    table.rescue()
-    assert table.states([again.id, last.id]) == ["pending", "dead"]
+    again, last = frozen_table.running(2, claimed_by="gone:1", max_attempts=2)
+    frozen_table.change(last.id, attempt=2)
+    frozen_table.clock.move(minutes=2)
+    frozen_table.rescue()
+    assert frozen_table.states([again.id, last.id]) == ["pending", "dead"]
     for lease, attempt in ((again, 1), (last, 2)):
-        [row] = kept(table.db, lease.id)
+        [row] = kept(frozen_table.db, lease.id)
         assert (row.attempt, row.worker, row.outcome) == (attempt, "gone:1", "lost")
 
 

@@ -28,7 +28,7 @@ from support.waiting import wait_until_async
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -37,33 +37,42 @@ def of_record(table: JobTable, id_: int) -> Progress | None:
     return table.db.run(lambda conn, _db: of(conn, [id_]).get(id_))
 
 
-def test_only_the_last_attempt_counts(table: JobTable) -> None:
+def test_only_the_last_attempt_counts(frozen_table: JobTable) -> None:
     # contract: P2 L1
-    [lease] = table.running()
-    table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(1, 10, "a")))])
-    table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(2, 10, "b")))])
-    said = Progress(2, 10, "b", table.now())
-    assert of_record(table, lease.id) == said
-    table.change(lease.id, token="next")
-    assert of_record(table, lease.id) is None  # another attempt has begun, and has said nothing
-    table.db.run(
+    [lease] = frozen_table.running()
+    frozen_table.db.run(
+        save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(1, 10, "a")))]
+    )
+    frozen_table.db.run(
+        save_if_current, [Attached(lease.id, lease.token, Attachment("progress", Progress(2, 10, "b")))]
+    )
+    said = Progress(2, 10, "b", frozen_table.now())
+    assert of_record(frozen_table, lease.id) == said
+    frozen_table.change(lease.id, token="next")
+    assert of_record(frozen_table, lease.id) is None  # another attempt has begun, and has said nothing
+    frozen_table.db.run(
         save_if_current,
         [
             Attached(lease.id, "next", Attachment("progress", Progress(5))),
             Attached(lease.id, lease.token, Attachment("progress", Progress(9))),
         ],
     )
-    assert of_record(table, lease.id) == Progress(5, None, None, table.now())
-    table.db.run(save_if_current, [Attached(lease.id + 1, "no job", Attachment("progress", Progress(1)))])
-    assert of_record(table, lease.id + 1) is None
+    assert of_record(frozen_table, lease.id) == Progress(5, None, None, frozen_table.now())
+    frozen_table.db.run(save_if_current, [Attached(lease.id + 1, "no job", Attachment("progress", Progress(1)))])
+    assert of_record(frozen_table, lease.id + 1) is None
 
 
 def test_lists_show_the_progress_of_running_jobs(
-    app_factory: Callable[..., App], table: JobTable, database_url: str, tmp_path: Path, capsys: Any, monkeypatch: Any
+    app_factory: Callable[..., App],
+    frozen_table: JobTable,
+    database_url: str,
+    tmp_path: Path,
+    capsys: Any,
+    monkeypatch: Any,
 ) -> None:  # contract: P2 D3
     app = app_factory()
-    for lease, report in zip(table.running(2), (Progress(3, 10, "page three"), Progress(4_711)), strict=True):
-        table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", report))])
+    for lease, report in zip(frozen_table.running(2), (Progress(3, 10, "page three"), Progress(4_711)), strict=True):
+        frozen_table.db.run(save_if_current, [Attached(lease.id, lease.token, Attachment("progress", report))])
     assert [job.progress.done for job in app.jobs.list(state="running").items] == [4_711, 3]
     page = Visitor(app.dashboard(authorize=by_name), EVE).get("/jobs?state=running").text
     assert ('<progress value="3" max="10">' in page, "4,711" in page, "page three" in page) == (True, True, False)

@@ -46,7 +46,7 @@ class Report:
 
 
 @pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
+def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
     with JobTable(migrated_database) as made:
         yield made
 
@@ -234,10 +234,10 @@ def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: J
 
 
 @pytest.mark.sql
-def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> None:
+def test_the_holder_writes_result_and_success_atomically(frozen_table: JobTable) -> None:
     # contract: P1 L1
-    first, lost, plain = table.running(3)
-    table.change(lost.id, token="somebody else's")
+    first, lost, plain = frozen_table.running(3)
+    frozen_table.change(lost.id, token="somebody else's")
 
     def returned(lease: Any, text: str) -> Settlement:
         return Settlement(
@@ -249,33 +249,35 @@ def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> Non
         returned(lost, "2"),
         Settlement(plain.id, plain.token, State.SUCCEEDED, "succeeded"),
     ]
-    assert table.db.run(settle, settlements) == [SettleResult.SETTLED, SettleResult.LOST, SettleResult.SETTLED]
-    assert results(table.db) == {first.id: "1"}
-    assert table.db.run(settle, settlements[:1], repeated=True) == [SettleResult.SETTLED]  # its answer was lost
-    assert table.db.run(stored, first.id) == b"1"
-    table.clock.move(seconds=60)
-    assert table.db.run(stored, first.id) is None
+    assert frozen_table.db.run(settle, settlements) == [SettleResult.SETTLED, SettleResult.LOST, SettleResult.SETTLED]
+    assert results(frozen_table.db) == {first.id: "1"}
+    assert frozen_table.db.run(settle, settlements[:1], repeated=True) == [SettleResult.SETTLED]  # its answer was lost
+    assert frozen_table.db.run(stored, first.id) == b"1"
+    frozen_table.clock.move(seconds=60)
+    assert frozen_table.db.run(stored, first.id) is None
 
 
-def test_a_job_without_a_result_sends_no_extra_statement(table: JobTable) -> None:
+def test_a_job_without_a_result_sends_no_extra_statement(frozen_table: JobTable) -> None:
     # contract: P1
-    leases = table.running(5)
-    with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases])
+    leases = frozen_table.running(5)
+    with statements(frozen_table.db.engine()) as sent:
+        frozen_table.db.run(
+            settle, [Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded") for lease in leases]
+        )
     assert not [statement for statement in sent if "rowlock_result" in statement or "rowlock_progress" in statement]
     assert len([statement for statement in sent if statement.startswith(("BEGIN", "COMMIT"))]) in (0, 2)  # SQLite: 2
 
 
-def test_many_large_results_settle_together(table: JobTable) -> None:
+def test_many_large_results_settle_together(frozen_table: JobTable) -> None:
     # contract: P1; one statement of this size would be more than a server takes
-    leases = table.running(40)
+    leases = frozen_table.running(40)
     text = '"' + "x" * 1_000_000 + '"'
     settlements = [
         Settlement(lease.id, lease.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
         for lease in leases
     ]
-    assert set(table.db.run(settle, settlements)) == {SettleResult.SETTLED}
-    assert len(results(table.db)) == 40
+    assert set(frozen_table.db.run(settle, settlements)) == {SettleResult.SETTLED}
+    assert len(results(frozen_table.db)) == 40
 
 
 # --- waiting --------------------------------------------------------------------------------------------------------
