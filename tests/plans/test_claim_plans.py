@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -15,18 +15,11 @@ from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types import LIMITED, JobVersion
-from support.databases import Database
 from support.jobtable import NOON, JobTable, statements
 from support.plans import Read, measure
 
 NAMES = [f"job{n}" for n in range(200)]
 CROWD = 1_000
-
-
-@pytest.fixture
-def frozen_table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
-        yield made
 
 
 def cost(table: JobTable, function: Callable[..., Any], *args: Any) -> tuple[Read, int]:

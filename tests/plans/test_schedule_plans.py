@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import timedelta
 
 import pytest
@@ -13,19 +12,12 @@ from rowlock.features.schedules import sql
 from rowlock.features.schedules.dispatch import Dispatcher
 from rowlock.features.schedules.resolver import Resolver
 from rowlock.store import schema
-from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure
 from support.schedulers import dispatch, register
 
 CURSORS = 5_000
 RECORDS = 2_000
-
-
-@pytest.fixture
-def frozen_table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
-        yield made
 
 
 def analyze(engine: sa.Engine) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import replace
 from datetime import timedelta
@@ -23,12 +22,6 @@ from support.schedulers import dispatch, register, rows
 from support.waiting import BOUND
 
 MINUTE = timedelta(minutes=1)
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def job(cron: str | None = "* * * * *", name: str = "tick", **options: Any) -> Any:

@@ -85,11 +85,6 @@ class Host:
 
 
 @pytest.fixture
-def jobs() -> JobGroup:
-    return JobGroup()
-
-
-@pytest.fixture
 def host(jobs: JobGroup) -> Host:
     host = Host()
     jobs._include_in(host)

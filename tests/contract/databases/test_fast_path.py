@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import asynccontextmanager, closing
 from typing import Any
 
@@ -42,12 +42,6 @@ def executed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(sa.Connection, "_execute_context", note)
     return seen
-
-
-@pytest.fixture
-def proxy(migrated_database: Database) -> Iterator[Proxy]:
-    with Proxy(migrated_database.url) as made:
-        yield made
 
 
 @asynccontextmanager

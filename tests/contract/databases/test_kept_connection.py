@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -59,12 +59,6 @@ async def three_at_once(db: Store, function: Callable[..., Any] = poll) -> set[A
 
     barrier = asyncio.Barrier(3)
     return set(await asyncio.gather(*(query(db, meet) for _ in range(3))))
-
-
-@pytest.fixture
-def proxy(migrated_database: Database) -> Iterator[Proxy]:
-    with Proxy(migrated_database.url) as made:
-        yield made
 
 
 @asynccontextmanager

@@ -66,12 +66,6 @@ class Program:
 
 
 @pytest.fixture
-def proxy(migrated_database: Database) -> Iterator[Proxy]:
-    with Proxy(migrated_database.url) as made:
-        yield made
-
-
-@pytest.fixture
 def web(migrated_database: Database) -> Iterator[Program]:
     yield (program := Program(migrated_database.url))
     program.app.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from time import monotonic
 from typing import Any
@@ -21,12 +21,6 @@ from support.proxy import Proxy
 from support.waiting import BOUND, wait_until, wait_until_async, work_for
 
 pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has no logins")
-
-
-@pytest.fixture
-def proxy(migrated_database: Database) -> Iterator[Proxy]:
-    with Proxy(migrated_database.url) as made:
-        yield made
 
 
 @asynccontextmanager

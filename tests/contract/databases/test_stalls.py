@@ -67,12 +67,6 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outage.OutageBackoff, "next", lambda _self: 0.05)
 
 
-@pytest.fixture
-def proxy(database: Database) -> Iterator[Proxy]:
-    with Proxy(database.url) as proxy:
-        yield proxy
-
-
 def through(proxy: Proxy, driver: str) -> sa.URL:
     if driver == "mysqldb":
         pytest.importorskip("MySQLdb")

@@ -24,12 +24,6 @@ PAIR = JobVersion("a", FINGERPRINT)
 PROGRAM = {PAIR: KnownJob(("a",), None)}
 
 
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
-
-
 def why(table: JobTable, id_: int, program: Any = PROGRAM) -> Explanation:
     return table.db.run(explain, id_, program, 3_600_000)
 

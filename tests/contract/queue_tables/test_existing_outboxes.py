@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from enum import Enum, IntEnum
@@ -17,22 +17,12 @@ from rowlock import App, Dead, Lease, QueueTable
 from rowlock.errors import DeclarationError, StartRefused
 from support.databases import Database
 from support.live import Live
-from support.queue_tables import FORMS, Instant, Queue, SteppedWorker, skip_missing
+from support.queue_tables import FORMS, Instant, Queue, SteppedWorker
 
 pytestmark = pytest.mark.sql
 
 FLAG = {"types": {"status": sa.Boolean}, "words": {"waiting": False, "done": True}}
 ROLES: dict[str, Any] = {"lease": "until", "processed_at": "sent_at", "token": "holder", "status": "state"}
-
-
-@pytest.fixture(params=FORMS)
-def form(request: pytest.FixtureRequest, dialect: str) -> str:
-    return skip_missing(request.param, dialect)
-
-
-@pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
-    return Live(app_factory, database)
 
 
 def publish(body: str) -> Dead | None:

@@ -2,7 +2,6 @@
 
 import json
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -15,27 +14,16 @@ import sqlalchemy as sa
 from pydantic import BaseModel, Field, field_validator
 from sqlalchemy.dialects.postgresql import JSONB
 
-from rowlock import Access, App, Backoff, Context, Retry, Signal
+from rowlock import Access, Backoff, Context, Retry, Signal
 from rowlock.errors import ArgumentError, StartRefused
-from support.databases import Database
 from support.live import Live
-from support.queue_tables import FORMS, Queue, skip_missing
+from support.queue_tables import Queue
 from support.shop import Shop, only_logic, open_shop
 from support.starting import prepare
 from support.visitor import Visitor
 from support.waiting import BOUND
 
 shop = pytest.fixture(open_shop)
-
-
-@pytest.fixture(params=FORMS)
-def form(request: pytest.FixtureRequest, dialect: str) -> str:
-    return skip_missing(request.param, dialect)
-
-
-@pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
-    return Live(app_factory, database)
 
 
 class Upload(BaseModel):

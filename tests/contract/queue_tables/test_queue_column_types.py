@@ -18,15 +18,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from rowlock import App, Context, Dead, Outcome, QueueTable, Retry
 from support.databases import Database
 from support.live import Live
-from support.queue_tables import FORMS, WHOLE_SECONDS, Epoch, Instant, Queue, claim_of, skip_missing
+from support.queue_tables import WHOLE_SECONDS, Epoch, Instant, Queue, claim_of
 from support.waiting import wait_until_async
 
 pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
-
-
-@pytest.fixture(params=FORMS)
-def form(request: pytest.FixtureRequest, dialect: str) -> str:
-    return skip_missing(request.param, dialect)
 
 
 @pytest.fixture

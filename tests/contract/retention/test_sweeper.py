@@ -7,7 +7,7 @@ import logging
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -70,18 +70,7 @@ def run(app: App, name: str = "default", *, paced: bool = False) -> SweepReport 
     return asyncio.run(once())
 
 
-@pytest.fixture
-def app(app_factory: Callable[..., App], jobs: JobGroup, ping: Any) -> App:
-    return app_factory(jobs)
-
-
 # --- whose turn it is -------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as opened:
-        yield opened
 
 
 def take(table: JobTable, token: str, db: Store | None = None, *, early: bool = False) -> sweep_lease.SweepLease | None:

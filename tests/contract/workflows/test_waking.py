@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
@@ -17,12 +16,6 @@ from support.jobtable import NOON, JobTable
 from support.races import Blocker
 
 LATER = NOON + timedelta(days=1)
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def insert(table: JobTable, into: sa.Table, rows: list[dict[str, Any]]) -> None:

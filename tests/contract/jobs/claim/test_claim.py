@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -28,12 +27,6 @@ from support.races import Blocker
 
 pytestmark = pytest.mark.core
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C2: SQLite has one writer and no row locks")
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def hold(operator: Blocker, where: str) -> None:
@@ -158,11 +151,8 @@ def test_a_concurrent_claim_gets_the_remaining_jobs_without_waiting(frozen_table
 @SERVERS
 def test_a_claim_locks_what_it_returns_and_nothing_else(frozen_table: JobTable, database: Database) -> None:
     # contract: C2
-    ids = (
-        frozen_table.add(40)
-        + frozen_table.add(20, run_at=NOON + timedelta(hours=1))
-        + frozen_table.add(20, queue="other")
-    )
+    ids = frozen_table.add(40)
+    ids += frozen_table.add(20, run_at=NOON + timedelta(hours=1)) + frozen_table.add(20, queue="other")
     ids += frozen_table.add(20, job="b", priority=0) + frozen_table.add(5, attempt=5)
     with frozen_table.db.engine().connect() as conn, frozen_table.db.transaction(conn):
         mine = {record.id for record in claim(conn, frozen_table.db, frozen_table.scope(), 6)}
@@ -389,14 +379,10 @@ def test_exhausted_jobs_are_failed_in_bounded_batches(frozen_table: JobTable) ->
     spent = frozen_table.add(7, attempt=5, max_attempts=5) + frozen_table.add(
         2, attempt=101, max_attempts=100, queue="nobody's"
     )
-    absurd = (
-        frozen_table.add(1, max_attempts=0)
-        + frozen_table.add(1, max_attempts=-3)
-        + frozen_table.add(1, attempt=200, max_attempts=150)
-    )
-    left = (
-        frozen_table.add(2) + frozen_table.add(1, job="unknown") + frozen_table.add(1, run_at=NOON + timedelta(days=1))
-    )
+    absurd = frozen_table.add(1, max_attempts=0) + frozen_table.add(1, max_attempts=-3)
+    absurd += frozen_table.add(1, attempt=200, max_attempts=150)
+    left = frozen_table.add(2) + frozen_table.add(1, job="unknown")
+    left += frozen_table.add(1, run_at=NOON + timedelta(days=1))
     assert len(frozen_table.fail_exhausted(limit=5)) == 5
     assert len(frozen_table.fail_exhausted(limit=5)) == 5
     assert len(frozen_table.fail_exhausted(limit=5)) == 2

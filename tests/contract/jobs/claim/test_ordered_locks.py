@@ -22,7 +22,6 @@ from rowlock.store.workers import write_alive
 from rowlock.testing import TestApp
 from rowlock.types import Problem
 from rowlock.worker.process.endpoint.backlog import Backlog
-from support.databases import Database
 from support.jobtable import JobTable
 from support.shop import Shop
 
@@ -78,12 +77,6 @@ class Events(Shop):
 def e(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[Events]:
     with TestApp(app_factory(JobGroup()), engine=engine, allow_failures=True) as t:
         yield Events(t, engine)
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def add(table: JobTable, number: int = 1, lock: str = "a", **columns: Any) -> list[int]:
@@ -418,13 +411,6 @@ def test_a_pass_releases_only_the_first_job_of_each_lock(
 
 
 HOUR = timedelta(hours=1)
-
-
-@pytest.fixture
-def table(migrated_database: Database) -> Iterator[JobTable]:
-    """A table on the real clock, from which the metrics take their ages."""
-    with JobTable(migrated_database, real_time=True) as opened:
-        yield opened
 
 
 def waits(app: App) -> list[Problem]:

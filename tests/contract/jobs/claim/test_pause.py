@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -26,12 +26,6 @@ from support.waiting import wait_until
 def app(app_factory: Callable[..., App], database: Database) -> App:
     settings = {"database": {"default": {"url": database.url}}, "job": {"poll_ms": 20}, "runtime": {"mode": "worker"}}
     return app_factory(settings=settings)
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def set_pause(table: JobTable, queue: str = "default", *, on: bool = True) -> bool:

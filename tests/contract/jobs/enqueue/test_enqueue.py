@@ -32,11 +32,6 @@ class Text:
 
 
 @pytest.fixture
-def jobs() -> JobGroup:
-    return JobGroup()
-
-
-@pytest.fixture
 def send(jobs: JobGroup) -> Any:
     @jobs.job(max_attempts=3, timeout=30, name="send", queue="mail", priority=7)
     def send(input: Text) -> None: ...

@@ -39,11 +39,6 @@ class Text:
 
 
 @pytest.fixture
-def jobs() -> JobGroup:
-    return JobGroup()
-
-
-@pytest.fixture
 def send(jobs: JobGroup) -> Any:
     @jobs.job(max_attempts=3, timeout=30, name="send")
     def send(input: Text) -> None: ...

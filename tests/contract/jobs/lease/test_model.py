@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import itertools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -65,7 +65,6 @@ from rowlock.store.jobs.renew import reclaim, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
 from rowlock.store.types import ClaimScope, JobVersion, LeaseRef, VersionSet
-from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, DEADLINE, MS, Model, Record
 from support.races import Blocker
@@ -478,12 +477,6 @@ def _record(row: Any) -> Record:
 
 def _since(moment: Any) -> int | None:
     return None if moment is None else (moment - NOON) // timedelta(microseconds=1)
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def walk(table: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:

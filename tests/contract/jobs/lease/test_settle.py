@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -21,12 +20,6 @@ from support.races import Blocker
 pytestmark = pytest.mark.core
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: SQLite has no row locks")
 SETTLED, LOST, BUSY = SettleResult.SETTLED, SettleResult.LOST, SettleResult.BUSY
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def ack(lease: LeaseRef) -> Settlement:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -18,12 +18,6 @@ from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import JobTable, statements
 from support.live import Live
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def kept(db: Any, id_: int) -> list[FailedAttempt]:

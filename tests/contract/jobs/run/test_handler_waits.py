@@ -23,12 +23,6 @@ pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8:
 
 
 @pytest.fixture
-def proxy(migrated_database: Database) -> Iterator[Proxy]:
-    with Proxy(migrated_database.url) as made:
-        yield made
-
-
-@pytest.fixture
 def app(proxy: Proxy) -> Iterator[App]:
     yield (made := App(proxy.url, max_attempts=1, timeout=120))
     made.close()

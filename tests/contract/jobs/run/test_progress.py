@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +25,6 @@ from support.jobtable import JobTable
 from support.live import Live
 from support.visitor import EVE, Visitor, by_name
 from support.waiting import wait_until_async
-
-
-@pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
 
 
 def of_record(table: JobTable, id_: int) -> Progress | None:

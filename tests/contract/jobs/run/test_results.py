@@ -46,12 +46,6 @@ class Report:
 
 
 @pytest.fixture
-def frozen_table(migrated_database: Database) -> Iterator[JobTable]:
-    with JobTable(migrated_database) as made:
-        yield made
-
-
-@pytest.fixture
 def case(app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine) -> Iterator[TestApp]:
     """The jobs of `jobs` on the test's database, with a clock that the test moves."""
     app = app_factory(jobs)
