@@ -22,9 +22,9 @@ def reusable(database: Database) -> Reusable:
 def test_a_reset_removes_rows_and_tables_and_restarts_ids(database: Database, reusable: Reusable) -> None:
     installations = set()
     for _ in range(2):
-        with JobTable(database) as jobs, database.connect() as conn:
-            jobs.add(2)
-            assert [row.id for row in jobs.rows()] == [FIRST_JOB_ID, FIRST_JOB_ID + 1]
+        with JobTable(database) as table, database.connect() as conn:
+            table.add(2)
+            assert [row.id for row in table.rows()] == [FIRST_JOB_ID, FIRST_JOB_ID + 1]
             conn.exec_driver_sql("CREATE TABLE orders (id int PRIMARY KEY)")
             conn.exec_driver_sql("INSERT INTO rowlock_pause VALUES ('mail', '2027-01-01')")
             installations.add(conn.exec_driver_sql("SELECT value FROM rowlock_meta WHERE name = 'installation'").one())

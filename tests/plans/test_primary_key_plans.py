@@ -30,18 +30,18 @@ def test_rows_are_accessed_by_primary_key(database: Database, engine: sa.Engine)
         if re.search(r"rowlock_job\b.* IN \(\d", statement) and re.search("UPDATE", statement):
             sent.append((re.sub("^SET STATEMENT .* FOR (?=UPDATE)", "", statement), params))
 
-    with JobTable(database) as jobs:
-        sa.event.listen(jobs.db.engine(), "before_cursor_execute", note)
+    with JobTable(database) as table:
+        sa.event.listen(table.db.engine(), "before_cursor_execute", note)
         for number, late in itertools.product(range(1, 4), range(3)):
-            jobs.running(3, queue="others")
-            jobs.add(number)
-            jobs.claim(number)
-            leases = jobs.running(number)
-            jobs.db.run(renew, leases)
-            jobs.db.run(renew_one, leases[0])
-            jobs.db.run(settle, [Settlement(h.id, h.token, State.PENDING, "retry", delay_ms=1) for h in leases])
-            jobs.clock.move(seconds=30 * late)
-            jobs.rescue()
+            table.running(3, queue="others")
+            table.add(number)
+            table.claim(number)
+            leases = table.running(number)
+            table.db.run(renew, leases)
+            table.db.run(renew_one, leases[0])
+            table.db.run(settle, [Settlement(h.id, h.token, State.PENDING, "retry", delay_ms=1) for h in leases])
+            table.clock.move(seconds=30 * late)
+            table.rescue()
         assert len(sent) > 30
         plans = set[str]()
         with engine.connect() as connection:

@@ -34,6 +34,7 @@ WAYS = pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls bac
 
 @pytest.fixture
 def table(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
+    """Add bystanders to each test of this file."""
     with JobTable(migrated_database, real_time=True) as made:
         yield made
 

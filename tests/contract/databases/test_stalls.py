@@ -67,6 +67,13 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outage.OutageBackoff, "next", lambda _self: 0.05)
 
 
+@pytest.fixture
+def proxy(database: Database) -> Iterator[Proxy]:
+    """Leave the tables to `app_factory`, which would otherwise migrate them again, through the proxy."""
+    with Proxy(database.url) as proxy:
+        yield proxy
+
+
 def through(proxy: Proxy, driver: str) -> sa.URL:
     if driver == "mysqldb":
         pytest.importorskip("MySQLdb")

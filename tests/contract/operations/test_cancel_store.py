@@ -43,6 +43,7 @@ COMPLETE = [
 
 @pytest.fixture
 def frozen_table(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
+    """Add bystanders to each test of this file."""
     with JobTable(migrated_database) as made:
         yield made
 

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from rowlock import App, Context, Dead, Outcome, QueueTable, Retry
+from rowlock import Context, Dead, Outcome, QueueTable, Retry
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import WHOLE_SECONDS, Epoch, Instant, Queue, claim_of
@@ -25,8 +25,8 @@ pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest]
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database) -> Live:
-    return Live(app_factory, database, workers=1)
+def live(live_factory: Callable[..., Live]) -> Live:
+    return live_factory(workers=1)
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -131,33 +130,27 @@ def test_an_unknown_job_name_logs_one_warning(
     assert app.jobs.list(state="pending").items[0].attempt == 0
 
 
-@contextmanager
-def table(migrated_database: Any) -> Any:
-    with JobTable(migrated_database) as jobs:
-        yield jobs
-
-
 def test_a_version_is_unknown_only_after_a_full_window_unannounced(database: Any) -> None:  # contract: S7
-    with table(database) as jobs:
+    with JobTable(database) as table:
         ours, theirs = JobVersion("ours", FINGERPRINT), JobVersion("theirs", FINGERPRINT)
-        [id_] = jobs.add(job="theirs")
-        jobs.db.run(announce, {theirs})
-        jobs.clock.move(hours=1)
-        assert jobs.db.run(block_unknown, {ours}, HOUR_MS) == []
-        jobs.clock.move(seconds=1)
-        assert [found.id for found in jobs.db.run(block_unknown, {ours}, HOUR_MS)] == [id_]
+        [id_] = table.add(job="theirs")
+        table.db.run(announce, {theirs})
+        table.clock.move(hours=1)
+        assert table.db.run(block_unknown, {ours}, HOUR_MS) == []
+        table.clock.move(seconds=1)
+        assert [found.id for found in table.db.run(block_unknown, {ours}, HOUR_MS)] == [id_]
 
 
 def test_an_unknown_job_waits_a_full_window(database: Any) -> None:  # contract: S7
-    with table(database) as jobs:
-        [id_] = jobs.add(job="theirs", run_at=jobs.now() - timedelta(minutes=59))
-        assert jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []
-        jobs.clock.move(minutes=1)
-        assert [found.id for found in jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS)] == [id_]
+    with JobTable(database) as table:
+        [id_] = table.add(job="theirs", run_at=table.now() - timedelta(minutes=59))
+        assert table.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []
+        table.clock.move(minutes=1)
+        assert [found.id for found in table.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS)] == [id_]
 
 
 def test_a_backlog_does_not_block_known_jobs(database: Any) -> None:  # contract: S7
-    with table(database) as jobs:
-        jobs.add(300, job="theirs", run_at=jobs.now() - timedelta(days=9))
-        jobs.db.run(announce, {JobVersion("theirs", FINGERPRINT)})
-        assert jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []
+    with JobTable(database) as table:
+        table.add(300, job="theirs", run_at=table.now() - timedelta(days=9))
+        table.db.run(announce, {JobVersion("theirs", FINGERPRINT)})
+        assert table.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context
+from rowlock import Context
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.store.jobs.claim import claim
@@ -17,7 +17,6 @@ from rowlock.store.jobs.rescue import rescue
 from rowlock.worker.claim.claimers import JobClaimer
 from rowlock.worker.claim.fetcher import Fetcher
 from rowlock.worker.registry import JobRegistry
-from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Queue, skip_missing
 from support.waiting import Signals, wait_until_async
@@ -26,8 +25,8 @@ PAST = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database, bystanders: None) -> Live:
-    return Live(app_factory, database, workers=8)
+def live(live_factory: Callable[..., Live], bystanders: None) -> Live:
+    return live_factory(workers=8)
 
 
 class Handler:

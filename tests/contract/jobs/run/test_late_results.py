@@ -12,7 +12,6 @@ import pytest
 from rowlock import Ack, App, Context, Dead, Retry, Snooze
 from rowlock.testing import TestApp
 from rowlock.worker.attempts.stray_tasks import current
-from support.databases import Database
 from support.live import Live, time_out
 from support.queue_tables import FORMS, Queue, skip_missing
 from support.stops import catches_stop
@@ -22,8 +21,8 @@ only_logic = pytest.mark.databases("sqlite", reason="R3: the database has no par
 
 
 @pytest.fixture
-def live(app_factory: Callable[..., App], database: Database, bystanders: None) -> Live:
-    return Live(app_factory, database)
+def live(live_factory: Callable[..., Live], bystanders: None) -> Live:
+    return live_factory()
 
 
 def pass_the_timeout() -> None:
