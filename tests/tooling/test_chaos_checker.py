@@ -675,6 +675,14 @@ def test_a_job_that_is_handed_back_gets_a_last_lease() -> None:
     assert not [each for each in checker.check(evidence.history()) if each.violations]
 
 
+@pytest.mark.parametrize(("timeout", "is_excused"), [(1, True), (1.2, False)])
+def test_a_handler_may_run_into_its_own_timeout_during_a_shutdown(timeout: float, is_excused: bool) -> None:
+    evidence = Evidence()
+    PLANTED["shutdowns: no time to finish"](evidence)  # it is stopped a second after its claim
+    evidence.event("request", "handed back")["items"][0].update(timeout=timeout)
+    assert bool(verdict_of("shutdowns", evidence).violations) != is_excused
+
+
 def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:
     evidence = Evidence()
     evidence.log("renewals", 101, leases=[[evidence.rows["result"]["id"], 99, 100.5]])

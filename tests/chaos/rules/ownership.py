@@ -12,6 +12,7 @@ from typing import NamedTuple
 from chaos.causes import LOST_CLAIM
 from chaos.history import Execution, History, Row, group, pid_of
 from chaos.rules.base import Cases, Span, case, label, rule
+from chaos.rules.timeouts import timeout_of
 
 FINAL = {"succeeded", "dead", "cancelled"}
 RESCUED_WITHIN = 4
@@ -255,6 +256,8 @@ def shutdowns(h: History) -> Cases:
             for run in (
                 each for each in runs if each.belongs_to(row.attempt, row.worker) and each.outcome == "stopped"
             ):
+                if run.end > h.local(row.started_at) + timeout_of(h, job) - 0.02:
+                    continue  # a timeout is stored as an interruption if its worker is killed before storing it (M6)
                 # An outage interrupts a transactional handler, too.
                 if run.worker in sigterms and run.end > sigterms[run.worker] and not _is_transactional(h, run):
                     given = run.end - sigterms[run.worker]

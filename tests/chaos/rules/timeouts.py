@@ -11,7 +11,7 @@ OVERRUN = 60
 """The default of `overrun`."""
 
 
-def _timeout(h: History, job: Row) -> float:
+def timeout_of(h: History, job: Row) -> float:
     return h.option(h.items[job.item], "timeout") if job.item in h.items else h.declared(job.job)["timeout"]
 
 
@@ -24,14 +24,14 @@ def _allowed_delay(h: History, job: Row) -> float:
 def was_abandoned(h: History, job: Row) -> bool:
     """Return whether the last attempt's thread ran for so long that the job may be dead."""
     rows = (each for each in h.failed_attempts[job.id] if (each.outcome, each.attempt) == ("timed_out", job.attempt))
-    return any(each.ended_at - each.started_at > (1 + MAX_TIMEOUTS) * _timeout(h, job) for each in rows)
+    return any(each.ended_at - each.started_at > (1 + MAX_TIMEOUTS) * timeout_of(h, job) for each in rows)
 
 
 @rule("attempts that ran into their timeout")
 def timeouts(h: History) -> Cases:
     """An attempt was stopped at its timeout, and only a thread that returned within its overrun succeeded after it"""
     for item, job in h.committed_jobs():
-        timeout, delay, where = _timeout(h, job), _allowed_delay(h, job), label(job)
+        timeout, delay, where = timeout_of(h, job), _allowed_delay(h, job), label(job)
         for row in (each for each in h.failed_attempts[job.id] if each.outcome == "timed_out"):
             held, span = row.ended_at - row.started_at, (h.local(row.started_at), h.local(row.ended_at))
             yield case(held > timeout - 0.02, f"{where} timed out {held:.3f} s after its claim, not {timeout}", span)
@@ -53,7 +53,7 @@ def overruns(h: History) -> Cases:
     for _, job in h.committed_jobs():
         if not (overrun := h.declared(job.job).get("overrun")):
             continue
-        timeout, where = _timeout(h, job), label(job)
+        timeout, where = timeout_of(h, job), label(job)
         for row in (each for each in h.failed_attempts[job.id] if each.outcome == "timed_out"):
             run, stored = h.execution_of(job, row.attempt, row.worker), h.local(row.ended_at)
             if not (run and run.end and run.end - run.start > timeout + overrun):
