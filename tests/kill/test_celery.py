@@ -313,6 +313,8 @@ def test_when_a_child_dies_celerys_settings_decide_and_a_lost_lease_kills_it(sho
     kit.release("again")
     assert get(requeued, 60) is None
     assert "signal 9" in dead(kit)["late"]
+    [lost] = kit.module.app.jobs.list(state="dead").items
+    assert "half done" in kit.module.app.jobs.explain(lost.id).sentence
 
 
 RECYCLED = """

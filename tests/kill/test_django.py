@@ -25,7 +25,7 @@ with transaction.atomic():
 WORKFLOW = """
 import time
 
-@task(max_attempts=1)
+@task(max_attempts=1, count_interruptions=False)
 def book_once():
     def write():
         Note.objects.create(text="booked")
@@ -109,11 +109,11 @@ def wait(name):
     while not Path("over").exists():
         time.sleep(0.05)
 
-@task(max_attempts=1, timeout=60, lease=600)
+@task(max_attempts=1, count_interruptions=False, timeout=60, lease=600)
 def export():
     wait("exporting")
 
-@task(max_attempts=1, timeout=60, lease=600, transactional=True)
+@task(max_attempts=1, count_interruptions=False, timeout=60, lease=600, transactional=True)
 def close_books():
     Note.objects.create(text="closed")
     wait("closing")
@@ -148,6 +148,41 @@ def test_a_kill_during_the_drain_uses_no_attempt(database: Database, driver: str
         site.manage("rowlock", "run", "--burst")
         assert column(database, "SELECT state FROM rowlock_job") == ["succeeded"] * 2
         assert column(database, "SELECT text FROM shop_note") == ["closed"]
+
+
+IMPORTING = """
+import time
+
+@task
+def import_rows():
+    Note.objects.create(text="began")
+    while not Path("over").exists():
+        rowlock.current_context().raise_if_stopping()
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.databases("sqlite", reason="J1: the database has no part in it")
+@pytest.mark.parametrize(
+    ("settings", "state", "starts"),
+    [("", "succeeded", 2), ("TASKS['default'].setdefault('OPTIONS', {})['MAX_ATTEMPTS'] = 1", "dead", 1)],
+    ids=["the default", "one attempt"],
+)
+def test_a_deploy_restarts_a_task_unless_it_has_one_attempt(
+    database: Database, tmp_path: Path, settings: str, state: str, starts: int
+) -> None:  # contract: J1, G2
+    with Site(tmp_path, database.url, settings=settings) as site:
+        with (site.folder / "shop/tasks.py").open("a", encoding="utf-8") as file:
+            file.write(IMPORTING)
+        site.run("tasks.import_rows.enqueue()", migrate=True)
+        worker = site.worker()
+        wait_for_rows(database, 1)
+        worker.term()
+        assert worker.wait() == 0
+        (site.folder / "over").touch()
+        site.manage("rowlock", "run", "--burst")
+        assert column(database, "SELECT state FROM rowlock_job") == [state]
+        assert column(database, "SELECT text FROM shop_note") == ["began"] * starts
 
 
 @pytest.mark.databases("postgresql", reason="G2: the other databases update a row that is newer than the snapshot")

@@ -39,6 +39,7 @@ SETUP = {
         "keyed.window": DEFAULTS | {"dedupe_for": 4},
         "retry.async": DEFAULTS | {"backoff": [1, 2]},
         "timeout.overrun": DEFAULTS | {"timeout": 1, "overrun": 1, "on_thread": True},
+        "never_twice": DEFAULTS | {"max_attempts": 1},
         "result.async": DEFAULTS | {"keep_result": 5},
     },
     "limits": {"two": {"concurrency": 2}, "each": {"concurrency": 1, "per": "x"}, "rate": {"rate": 1, "every": 5}},
@@ -118,6 +119,11 @@ class Evidence:
         self.insert("rowlock_attempt", **claim, outcome="interrupted", started_at=101, ended_at=102)
         self.log("sigterm", 101.5, worker=8)
         self.log("marks", 101.7, jobs=[[claim["job_id"], "running", "marked", claim["worker"]]])
+        self.add("once", "never_twice", 99, 103)
+        self.rows["once"].update(state="dead")
+        self.lose("once", 99, 103, worker=9)
+        for event in ("start", "end", "settled"):
+            self.events.remove(self.event(event, "once"))
         self.add("cut off", "plain.1", 154, 155, attempt=2)
         self.lose("cut off", 150, 153)
         self.log("renewals", 151.5, leases=[[self.rows["cut off"]["id"], 150, 153]])
@@ -447,7 +453,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
         e.rows["retried"].update(expires_at=66),
     ),
     "shutdowns: no time to finish": lambda e: e.event("sigterm", None).update(at=101.9),
-    "shutdowns: a second start": lambda e: e.rows["handed back"].update(job="never_twice"),
+    "one_attempt: a second start": lambda e: e.execute("again", "once", 104, 105),
     "marks: on a finished job": lambda e: e.rows["plain"].update(in_shutdown=1),
     "marks: on a pending job": lambda e: e.log("marks", 102.5, jobs=[[1, "pending", None, "host:8-abc"]]),
     "marks: without a shutdown": lambda e: e.log("marks", 102.5, jobs=[[1, "running", "next", WORKER]]),

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from chaos.causes import LOST_CLAIM
 from chaos.history import Execution, History, Row, group, pid_of
-from chaos.rules.base import Cases, Span, case, label, rule
+from chaos.rules.base import Cases, Span, case, label, rule, span_of
 from chaos.rules.timeouts import timeout_of
 
 FINAL = {"succeeded", "dead", "cancelled"}
@@ -247,11 +247,10 @@ def lost_claims(h: History) -> Cases:
 
 @rule("attempts that a shutdown stopped", minimum=2, under_fault=0)
 def shutdowns(h: History) -> Cases:
-    """A shutdown gave handlers their time, and `count_interruptions` prevented a second start"""
+    """A shutdown gave handlers their time"""
     sigterms = {each.worker: each.at for each in h.events["sigterm"]}
     for job in h.jobs.values():
         runs = h.executions_by_job[job.id]
-        yield case(job.job != "never_twice" or len(runs) <= 1, f"{label(job)} started {len(runs)} times")
         for row in (each for each in h.failed_attempts[job.id] if each.outcome == "interrupted"):
             for run in (
                 each for each in runs if each.belongs_to(row.attempt, row.worker) and each.outcome == "stopped"
@@ -263,6 +262,15 @@ def shutdowns(h: History) -> Cases:
                     given = run.end - sigterms[run.worker]
                     message = f"{label(job)} was stopped {given:.3f} s after SIGTERM"
                     yield case(given > h.setup.shutdown - 0.02, message, (run.start, run.end))
+
+
+@rule("jobs with one attempt that were interrupted", minimum=1, under_fault=0)
+def one_attempt(h: History) -> Cases:
+    """The handler of a job with one attempt started at most once"""
+    for job in (each for each in h.jobs.values() if each.job == "never_twice"):
+        runs = h.executions_by_job[job.id]
+        span = span_of(runs[0]) if runs and job.state == "dead" else None
+        yield case(len(runs) <= 1, f"{label(job)} started {len(runs)} times", span)
 
 
 @rule("attempts that a shutdown marked", minimum=1, under_fault=0)
@@ -280,4 +288,4 @@ def marks(h: History) -> Cases:
             yield case(h.causes.hit_the_database(at, lost[token]), f"job {id} was marked, but counted as crashed")
 
 
-RULES = (fencing, leases, rescues, settlements, causes, quiet, lost_claims, shutdowns, marks)
+RULES = (fencing, leases, rescues, settlements, causes, quiet, lost_claims, shutdowns, one_attempt, marks)
