@@ -16,7 +16,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from chaos import chat, tables
-from chaos.config import PROMPT
+from chaos.config import LEASE, PROMPT
 from chaos.producer import ERRORS, Producer
 from rowlock import Every
 from rowlock.errors import InvalidState, JobFailed, NotFound
@@ -181,8 +181,15 @@ def retention(p: Producer) -> None:
     time.sleep(3)
 
 
+def one_attempt(p: Producer) -> None:
+    """Keep long jobs with one attempt running, so that a shutdown meets some."""
+    for _ in range(2):
+        p.send([p.item("never_twice", {"queue": PROMPT}, seconds=1.6 * LEASE)])
+        time.sleep(0.3)
+
+
 OF_THE_OPERATOR = (cancel, cancel_parent, replay, pause, run_time_schedule, results)
 """These bypass the network's faults. A delayed call could otherwise arrive after the one that undoes it."""
 FROM_THE_START = (retention,)
 """These of the operator also run in the warm-up, because they need much time without faults."""
-OF_PRODUCERS = (debounce, steps, chat.talk)
+OF_PRODUCERS = (debounce, steps, chat.talk, one_attempt)

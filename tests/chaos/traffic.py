@@ -48,7 +48,7 @@ def results(p: Producer) -> Requests:
 
 def long_jobs(p: Producer) -> Requests:
     """Yield jobs that outlast their leases. The order is random, so that either length can come first in a renewal."""
-    items = [p.item(name, seconds=1.6 * LEASE) for name in ("result.thread", "single_attempt", "never_twice")]
+    items = [p.item(name, seconds=1.6 * LEASE) for name in ("result.thread", "single_attempt")]
     items.append(p.item("result.long_lease", seconds=1.2 * LONG_LEASE))
     yield "jobs", p.random.sample(items, len(items))
 
