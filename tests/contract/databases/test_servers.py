@@ -102,13 +102,13 @@ async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
         live = Live(app_factory, database, url=proxy.url)
         if is_async:
 
-            @live.jobs.job(max_attempts=1, timeout=20, transactional=True)
+            @live.jobs.job(max_attempts=1, count_interruptions=False, timeout=20, transactional=True)
             async def works(ctx: Context) -> None:
                 if await asyncio.to_thread(die, ctx):
                     await ctx.aconnection.execute(sa.text("SELECT 1"))
         else:
 
-            @live.jobs.job(max_attempts=1, timeout=20, transactional=True)
+            @live.jobs.job(max_attempts=1, count_interruptions=False, timeout=20, transactional=True)
             def works(ctx: Context) -> None:
                 if die(ctx):
                     try:
