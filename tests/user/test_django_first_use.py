@@ -105,3 +105,12 @@ def test_the_first_test_can_freeze_time(
         site.configure(f"DB['TEST'] = {{'NAME': {new_name()!r}}}; DB['OPTIONS'].pop('options', None)")
     (site.folder / "frozen.py").write_text(FROZEN.format(freeze=freeze))
     site.python("-m", "pytest", "--tb=short", "frozen.py")
+
+
+def test_a_plain_job_is_sent_to_the_options_that_it_inherits(site: Site) -> None:  # contract: G1
+    declare = "job = app.job(name='plain')(texts); print(job.max_attempts, job.timeout)"
+    for option, value in (("MAX_ATTEMPTS", 7), ("TIMEOUT", "2m")):
+        with pytest.raises(pytest.fail.Exception, match=f"{option} in the backend's OPTIONS"):
+            site.run(declare)
+        site.configure(f"OPTIONS[{option!r}] = {value!r}")
+    assert site.run(declare) == "7 0:02:00\n"

@@ -89,6 +89,13 @@ def test_list_shows_cron_expression_times_and_lag(cli: Cli, seen: datetime) -> N
     assert " min" in next(line for line in table.out.splitlines() if line.startswith("hourly"))
 
 
+def test_a_gone_schedule_may_only_lack_an_import(cli: Cli, seen: datetime) -> None:
+    # contract: T7
+    assert "doesn't import" in cli("schedules", "list").err
+    assert "doesn't import" not in cli("schedules", "list", "--search", "hourly").err
+    assert "hasn't imported" in cli("schedules", "show", "gone").out
+
+
 @pytest.mark.sql
 def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: sa.Engine) -> None:
     # contract: T7, O6

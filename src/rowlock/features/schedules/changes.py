@@ -26,7 +26,8 @@ MAX_BACKLOG = 10_080
 
 def not_found(db: Database, name: str, hint: str = "") -> NotFound:
     """Return the `NotFound` error for an unknown schedule name."""
-    return NotFound(f"Database {db.name!r} has no schedule {name!r}{hint or '. See `rowlock schedules list`.'}")
+    hint = hint or ". If it is declared in code, import its module. See `rowlock schedules list`."
+    return NotFound(f"Database {db.name!r} has no schedule {name!r}{hint}")
 
 
 def _columns(db: Database, definition: ScheduleDefinition) -> dict[str, Any]:

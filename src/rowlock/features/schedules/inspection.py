@@ -18,6 +18,7 @@ from rowlock.features.schedules.resolver import (
     ADVICE,
     NAME_TAKEN,
     NAME_TAKEN_ADVICE,
+    NOT_IMPORTED,
     Resolver,
     is_changed,
     is_name_taken,
@@ -57,9 +58,9 @@ class ScheduleState(StrEnum):
     ENDED = "ended"
     """The schedule has no run left before its `end_at`."""
     GONE = "gone"
-    """The schedule was declared in code, but this application doesn't declare it."""
+    """The schedule was declared in code, but this process hasn't imported its module, or it was removed."""
     BROKEN = "broken"
-    """The schedule's job is gone, or no longer takes the stored arguments."""
+    """The schedule's job isn't imported, is gone, or no longer takes the stored arguments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +253,7 @@ def _state(
         return ScheduleState.BROKEN, "its row in rowlock_schedule can't be read"
     resolved = resolver.resolve(row)
     if resolved is SuspendReason.UNDECLARED:
-        return ScheduleState.GONE, "it was removed from the code, or belongs to another program"
+        return ScheduleState.GONE, NOT_IMPORTED
     if isinstance(resolved, SuspendReason):
         return ScheduleState.BROKEN, reason(resolved, row.job)
     if own is None and row.problem:  # a worker has suspended it
