@@ -22,6 +22,8 @@ COUNT = """
 @app.job(name="count", max_attempts=1, timeout=60)
 def count(label: str) -> None:
     print(label, len(app.jobs.list(state="running").items))
+
+book = app.job(name="book", queue="ledger")(count.handler)
 """
 DJANGO_COUNT = """
 @task
@@ -68,7 +70,7 @@ def test_a_worker_still_runs_one_job_at_a_time(recipe: Recipe, page: str, old: s
 @pytest.mark.parametrize(("page", "old"), [(CELERY, "`celery -A shop worker`"), (OTHERS, "`arq shop.")])
 def test_a_worker_still_leaves_a_queue_to_its_own_worker(recipe: Recipe, page: str, old: str) -> None:
     shop = recipe.load("from-rq.md", COUNT)
-    shop.count.using(queue="ledger").enqueue("ledger")
+    shop.book.enqueue("ledger")
     shop.count.enqueue("mail")
     run_burst(recipe, advice(page, old, "rowlock run [^`]+"))
     assert recipe.effects(("ledger", "mail")) == ["mail 1"]
