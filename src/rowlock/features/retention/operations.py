@@ -7,6 +7,7 @@ from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sweep_lease import SWEEP_INTERVAL
 from rowlock.features.retention.tables import SweptTable
+from rowlock.model.helpers.validation import check_flags
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import pick_all
 from rowlock.worker.feature import consumed_tables
@@ -27,6 +28,7 @@ class RetentionView:
                 tables that keep rows or that a cascade reaches.
             database: The name of a configured database, by default all, or the schema of `app.in_schema`.
         """
+        check_flags(dry_run=dry_run)
         plans: list[RetentionPlan] = []
         for db in pick_all(self._app.databases, database):
             plans += plan_tables(db, self._app.databases, self._tables_with_floors(db), SWEEP_INTERVAL, dry_run=dry_run)

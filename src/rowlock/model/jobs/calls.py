@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rowlock.errors import ArgumentError, WrongDatabase
+from rowlock.model.helpers.validation import check_flags
 from rowlock.model.jobs.job import Call, Job
 
 
@@ -18,6 +19,7 @@ def shared_connection(
     who: str = "enqueue_many",
 ) -> tuple[Any, bool]:
     """Check that one transaction can write all calls. Return their shared `connection` and `detached` options."""
+    check_flags(detached=detached)
     job = options = None
     for index, call in enumerate(calls):
         if type(call) is not Call:

@@ -28,10 +28,18 @@ def job_filter(page: PageContext) -> JobFilter:
             raise HTTPException(
                 403, f"{page.access.name} may not see arguments, and so can't filter by {name}. Remove that filter."
             )
-        values[name] = parse_whole_number(text) if field.type is int else text
+        if field.type is bool:
+            values[name] = True
+        else:
+            values[name] = parse_whole_number(text) if field.type is int else text
     if "search" in values and not page.access.payloads:
         values["search_payloads"] = False
     return cast("JobFilter", values)
+
+
+def filter_params(filter: JobFilter) -> dict[str, object]:
+    """Return the parameters from which `job_filter` reads this filter, for links and forms."""
+    return {name: "yes" if value is True else value for name, value in filter.items() if name in FILTERS}
 
 
 def parse_whole_number(text: str | None) -> int | None:
