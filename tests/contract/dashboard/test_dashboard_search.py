@@ -93,6 +93,7 @@ def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> 
                 pages.append(app.jobs.list(timeout=timeout, limit=limit, after=pages[-1].next, **filter))
             assert [each for page in pages for each in page.items] == app.jobs.list(**filter).items
             assert any(page.searched_to for page in pages) == (timeout == 0)
+            assert all(pages[:-1])  # O11: a page that is empty so far doesn't say that no job matches
 
 
 @pytest.mark.rest

@@ -247,3 +247,27 @@ def test_the_command_changes_one_job_or_all_that_match(
         assert cli(*command, *matching, "--yes", "--json").json["count"] == 2
     assert sorted(each.queue for each in app.jobs.list(state="due").items) == ["a", "b", "b"]
     assert [each.count for each in app.audit.list(action=action).items] == [2, 1]
+
+
+@pytest.mark.databases("sqlite", reason="O11: this doesn't depend on the database")
+def test_an_empty_result_is_false(app: App) -> None:
+    # contract: O11
+    with TestApp(app) as t:
+        assert not app.jobs.list(key="k")
+        assert not app.audit.list()
+        assert not app.queues.list()[0].pending
+        for change in STATES:
+            assert not getattr(app.jobs, change)(key="k", **({"to": 1} if change == "prioritize" else {}))
+
+        assert send.using(key="k").enqueue("first")
+        assert send.using(key="k").enqueue("a duplicate")
+        assert app.queues.list()[0].pending
+        assert app.jobs.cancel(key="k", dry_run=True)
+        assert app.jobs.cancel(key="k")
+        assert not app.jobs.cancel(key="k")
+        assert app.jobs.list(key="k")
+        assert app.audit.list()
+
+        assert not t.sweep()
+        t.advance(days=8)
+        assert t.sweep()

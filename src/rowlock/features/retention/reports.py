@@ -40,7 +40,7 @@ class TableSweep:
 
 @dataclass(frozen=True, slots=True)
 class SweepReport:
-    """The result of one sweep."""
+    """The result of one sweep. It is false if no row was `swept`, whether or not it has `errors`."""
 
     swept: int = 0
     """The number of rows deleted or archived, across all tables."""
@@ -58,6 +58,9 @@ class SweepReport:
     """How long the sweep took."""
     tables: tuple[TableSweep, ...] = ()
     """The result for each table."""
+
+    def __bool__(self) -> bool:
+        return self.swept > 0
 
     def _plus(self, other: SweepReport) -> SweepReport:
         """Return the sum of two reports: of two databases, or of two parts of a sweep."""
