@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rowlock import App, State
+from rowlock.errors import ArgumentError
 from rowlock.store.admin import by_state, counts
 from support.jobtable import JobTable
 
@@ -172,3 +173,18 @@ def test_failures_are_grouped_by_job_and_error(app: App, table: JobTable) -> Non
     refused = found[1]
     assert (refused.first, refused.last) == (now - timedelta(hours=2), now - timedelta(hours=1))
     assert (refused.latest.id, refused.latest.error_summary) == (latest, "503")
+
+
+def test_states_are_counted_by_name_and_anything_else_is_refused(app: App, table: JobTable) -> None:
+    # contract: O11
+    table.add(run_at=table.now() + timedelta(hours=1))
+
+    def of_queues(states: Any) -> list[counts.Count]:
+        return [each for queue in app.queues.list(states=states) for each in queue.counts]
+
+    for count in (app.jobs.counts, of_queues):
+        for states in (["pending"], ["pending", State.PENDING], map(State, ["pending", "dead"])):
+            assert [(each.count, each.due) for each in count(states=states)] == [(1, 0)]
+        for states in ("dead", "", State.DEAD, None, ["failed"], ["scheduled"], ["dead", "it's"], [["dead"]]):
+            with pytest.raises(ArgumentError, match="states"):
+                count(states=states)
