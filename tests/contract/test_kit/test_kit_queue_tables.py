@@ -208,6 +208,18 @@ def test_a_drain_runs_due_rows(post: Post, opened: Opened, is_async: bool) -> No
         assert post.rows(t) == []
 
 
+@pytest.mark.parametrize(("place", "dialect"), [each for each in PLACES if each[0] == "connection"])
+def test_an_async_transaction_on_a_connection_fails_with_advice(post: Post, opened: Opened) -> None:
+    # contract: X1
+    @post.jobs.subscribe(post.queue(run_at="run_at"), transactional=True)
+    async def send(mail: Mail) -> None: ...
+
+    with opened() as t:
+        post.put(t)
+        assert t.drain(limit=2) == 1
+        assert [type(failure.exception) for failure in t.failures] == [KitError]
+
+
 @ON_A_FILE
 def test_rows_of_batches_count_one_by_one(post: Post, opened: Opened) -> None:
     # contract: X1, Q4
