@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, TypedDict
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -12,7 +13,7 @@ import sqlalchemy as sa
 
 from rowlock import App
 from rowlock.errors import ArgumentError, CorruptPayload
-from rowlock.testing import TestApp
+from rowlock.testing import TestApp, context
 from support.signatures import taking
 
 app = App("sqlite:////nowhere/at/all.db")
@@ -108,6 +109,24 @@ def test_finds_by_every_value(t: TestApp) -> None:
     t.refute_enqueued(notify, key="other")
     t.refute_enqueued(notify, queue="other")
     t.refute_enqueued(notify, state="succeeded")
+
+
+@pytest.mark.parametrize("key", [7, 0, UUID(int=7)])
+def test_a_key_is_matched_as_it_was_enqueued(t: TestApp, key: int | UUID) -> None:
+    # contract: X1
+    t.refute_enqueued(send_invoice, key=key)
+    send_invoice.using(key=key).enqueue(7)
+    t.assert_enqueued(send_invoice, key=key, count=1)
+    with pytest.raises(AssertionError):
+        t.refute_enqueued(send_invoice, key=key)
+    assert context(send_invoice, key=key).key == str(key)
+
+
+@pytest.mark.parametrize("filters", [{"key": 7.0}, {"key": b"7"}, {"key": True}, {"key": ""}, {"queue": ["default"]}])
+def test_a_filter_that_can_never_match_is_refused(t: TestApp, filters: dict[str, Any]) -> None:
+    # contract: X1
+    with pytest.raises(ArgumentError):
+        t.refute_enqueued(send_invoice, **filters)
 
 
 def test_counts_what_has_run_already(t: TestApp) -> None:
