@@ -1,4 +1,4 @@
-"""`TestApp(engine=…)` deletes jobs. It says so wherever it is recommended, and spares a database in use (X1)."""
+"""`TestApp` deletes jobs. It says so wherever `engine=` is recommended, and spares a database in use (X1)."""
 
 from __future__ import annotations
 
@@ -86,14 +86,107 @@ def test_a_sessions_time_zone_hides_no_worker(app: App, engine: sa.Engine) -> No
         pass
 
 
-def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa.Engine) -> None:
-    # contract: X1
-    real = ping.enqueue()
+@pytest.fixture
+def real_id(app: App, ping: Any) -> int:
+    """The id of a waiting job, in a database that another process's worker serves."""
     write_heartbeat(app, "elsewhere:1-a")
+    return ping.enqueue().id
+
+
+@pytest.mark.sql
+def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa.Engine, real_id: int) -> None:
+    # contract: X1
+    with engine.connect() as connection:
+        with TestApp(app, connection=connection) as t, Session(connection) as session:
+            ping.using(session).enqueue()
+            session.execute(sa.text("/* COMMIT */ CREATE TEMPORARY TABLE scratch (id integer)"))
+            is_mysql = engine.name in ("mysql", "mariadb")
+            session.execute(sa.text("DROP TEMPORARY TABLE scratch" if is_mysql else "DROP TABLE scratch"))
+            session.commit()  # only ends a savepoint
+            assert t.drain() == 1
+        connection.commit()
+    assert stored_ids(app) == [real_id]
+
+
+COMMITS: dict[str, Callable[[Session], object]] = {
+    "session": Session.commit,
+    "connection": lambda session: session.connection().commit(),
+    "statement": lambda session: session.execute(sa.text("-- done\n /* at last */ commit")),
+}
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("way", COMMITS)
+def test_a_commit_is_refused_beside_a_live_worker(app: App, engine: sa.Engine, real_id: int, way: str) -> None:
+    # contract: X1
+    refused = pytest.raises(KitError, match="elsewhere:1-a")
+    with Session(engine) as session, refused, TestApp(app, connection=session.connection()):
+        COMMITS[way](session)
+    with engine.begin() as connection:  # would commit what the pooled connection has left open
+        connection.execute(sa.select(1))
+    assert stored_ids(app) == [real_id]
+
+
+@pytest.mark.parametrize("way", ["session", "connection"])
+def test_a_commit_is_allowed_without_a_worker(app: App, ping: Any, engine: sa.Engine, way: str) -> None:
+    # contract: X1
+    with Session(engine) as session, TestApp(app, connection=session.connection()):
+        job = ping.enqueue()
+        COMMITS[way](session)
+    assert stored_ids(app) == [job.id]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="X1: the kit can't use a connection of aiosqlite")
+async def test_an_async_commit_is_refused(app: App, async_engine: Any, real_id: int) -> None:
+    # contract: X1
+    async with async_engine() as engine, engine.connect() as connection:
+        t = await connection.run_sync(lambda sync: TestApp(app, connection=sync).__enter__())
+        try:
+            with pytest.raises(KitError):
+                await connection.commit()
+        finally:
+            await connection.run_sync(lambda _: t.__exit__(None, None, None))
+    assert stored_ids(app) == [real_id]
+
+
+def test_a_commit_after_the_test_is_refused_if_the_deletion_is_pending(
+    app: App, engine: sa.Engine, real_id: int
+) -> None:  # contract: X1
+    with engine.connect() as connection:
+        with TestApp(app, connection=connection), Session(connection, join_transaction_mode="control_fully") as session:
+            session.connection()
+            session.commit()  # releases the kit's savepoint
+        with pytest.raises(KitError):
+            connection.commit()
+    assert stored_ids(app) == [real_id]
+
+
+@pytest.mark.sql
+@pytest.mark.databases("mariadb", "mysql", reason="S1: on other databases, DDL is transactional")
+@pytest.mark.parametrize(
+    "statement", ["\nCREATE TABLE late (id integer)", "drop table if exists late", "BEGIN", "SET @@autocommit = 1"]
+)
+def test_an_implicit_commit_is_refused(app: App, engine: sa.Engine, real_id: int, statement: str) -> None:
+    # contract: X1
+    with engine.connect() as connection, TestApp(app, connection=connection), pytest.raises(KitError):
+        connection.exec_driver_sql(statement)
+    assert stored_ids(app) == [real_id]
+
+
+@pytest.mark.sql
+@pytest.mark.databases("postgresql", reason="X1: only PostgreSQL can be told to refuse a commit")
+def test_a_commit_on_the_drivers_connection_fails(app: App, engine: sa.Engine, real_id: int) -> None:
+    # contract: X1
+    @app.job(max_attempts=1, timeout=30, transactional=True)
+    def book() -> None: ...
+
     with engine.connect() as connection, TestApp(app, connection=connection) as t:
-        ping.enqueue()
-        assert t.drain() == 1
-    assert stored_ids(app) == [real.id]
+        book.enqueue()
+        assert t.drain() == 1  # the end of a handler's transaction must leave the guard in place
+        with pytest.raises(engine.dialect.loaded_dbapi.Error, match="elsewhere:1-a"):
+            connection.connection.commit()
+        connection.rollback()
+    assert stored_ids(app) == [real_id]
 
 
 def test_a_worker_in_the_tests_own_process_does_not_count(app: App, ping: Any, engine: sa.Engine) -> None:
