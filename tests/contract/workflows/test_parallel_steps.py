@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -11,9 +12,10 @@ import pytest
 
 from rowlock import Context, Dead, Snooze
 from rowlock.errors import StepError, StepFailed
+from rowlock.features.steps import sql
 from rowlock.testing import context
 from support.shop import Shop, only_logic, open_shop
-from support.waiting import wait_until_async
+from support.waiting import wait_until, wait_until_async
 
 shop = pytest.fixture(open_shop)
 
@@ -261,6 +263,69 @@ def test_a_job_whose_group_cancels_a_saved_marker_dies_of_that(shop: Shop, marke
     job = run(shop, body, 4)
     assert (job.state, job.error_class, shop.calls) == ("dead", "rowlock.errors.SafeError", ["reserved"])
     assert all(word in job.error_summary for word in ("'room'", "TaskGroup", "ctx.agather"))
+
+
+@only_logic
+def test_a_saga_with_a_step_in_finally_after_its_group_stops_until_it_is_cancelled(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U12
+    is_saving = threading.Event()
+    has_failed = threading.Event()
+    save = sql.save
+
+    def save_slowly(conn: Any, db: Any, record: Any, step: Any) -> None:
+        """Let the charge fail while the reservation is saved. The group's cancellation then ends the attempt."""
+        if step.name == "reserve":
+            is_saving.set()
+            wait_until(has_failed.is_set)
+        save(conn, db, record, step)
+
+    async def charge() -> None:
+        await wait_until_async(is_saving.is_set)
+        shop.note("declined")
+        decline()
+
+    async def body(ctx: Context) -> None:
+        await ctx.aadd_compensation("release", shop.day.prepare(1))
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.astep("charge", charge)).add_done_callback(lambda _: has_failed.set())
+                await pause()
+                await ctx.astep("reserve", shop.note, "reserved")
+        finally:
+            await ctx.astep("close", shop.note, "closed")
+
+    monkeypatch.setattr(sql, "save", save_slowly)
+    job = run(shop, body)
+    assert (job.state, job.error_class, job.compensation) == ("dead", "rowlock.errors.StepError", "outstanding")
+    assert all(word in job.error_summary for word in ("'close'", "TaskGroup"))
+    assert "outstanding_compensation" in {each.kind for each in shop.t.app.status().problems if each.needs_attention}
+    assert shop.calls == ["reserved", "declined"]
+
+    shop.t.jobs.cancel(job.id)
+    assert (shop.run(job.id, 3), shop.calls) == ("cancelled", ["reserved", "declined", 1])
+
+
+@only_logic
+def test_a_job_that_dies_of_cancelling_its_background_task_names_that_cause(shop: Shop) -> None:  # contract: U6, U12
+    async def body(ctx: Context) -> None:
+        async def report() -> None:
+            await ctx.astep("report", list)
+            shop.note("reported")
+            await asyncio.Event().wait()
+
+        async def work() -> None:
+            await wait_until_async(lambda: shop.calls)
+
+        background = asyncio.create_task(report())
+        await ctx.astep("work", work)
+        background.cancel()
+        await asyncio.wait([background])
+        await ctx.asleep("answer", 1)
+
+    job = run(shop, body, 4)
+    assert (job.state, job.error_class, shop.calls) == ("dead", "rowlock.errors.SafeError", ["reported"])
+    assert all(word in job.error_summary for word in ("'report'", "background task"))
 
 
 @only_logic
