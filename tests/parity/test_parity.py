@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
 import json
 import os
 import shutil
@@ -111,6 +112,8 @@ def test_it_ends_as_on_redis(drivers, dialect: str, is_django: bool, name: str) 
     # contract: Y2, Y13, Y14, Y15
     if (dialect, name) == ("mariadb", "a_binary_message_can_have_16_mib"):
         pytest.skip("MariaDB's default max_allowed_packet is too small for a message of 16 MiB")
+    if is_django and dialect in ("mariadb", "mysql") and not importlib.util.find_spec("MySQLdb"):
+        missing("mysqlclient isn't installed")  # the driver's process can't skip the test
     both = drivers(dialect, is_django)
     for driver in both.values():
         print(name, file=driver.stdin, flush=True)
