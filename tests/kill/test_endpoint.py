@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
+import subprocess
+import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
@@ -13,7 +16,7 @@ from typing import Any
 import sqlalchemy as sa
 from prometheus_client.parser import text_string_to_metric_families as parsed
 
-from support.kill import Worker
+from support.kill import TESTS, Worker
 from support.story import Table
 from support.waiting import wait_until
 
@@ -103,6 +106,28 @@ def test_a_worker_that_shuts_down_is_live_but_not_ready(kill_kit: Any, engine: s
     assert probe.status("live")[0] == 200
     kit.release("middle")
     assert worker.wait() == 0
+
+
+# contract: H1
+def test_the_guides_docker_check_succeeds_only_while_the_worker_is_ready(kill_kit: Any, engine: sa.Engine) -> None:
+    guide = (TESTS.parent / "docs/guides/watch-and-repair/monitoring.md").read_text()
+    [line] = re.findall("^HEALTHCHECK CMD python (.*)", guide, re.MULTILINE)
+    kit = kill_kit(WORK, job=JOB, health={"port": 0})
+    kit.module.work.enqueue()
+    worker = kit.start()
+    command = [sys.executable, *shlex.split(line.replace("9090", str(Probe(worker).port)))]
+
+    def check() -> int:
+        return subprocess.run(command, capture_output=True, check=False).returncode
+
+    kit.wait_for("start")
+    wait_until(lambda: check() == 0)
+    worker.term()
+    wait_until(lambda: check() == 1)
+    assert Probe(worker).status("ready")[1]["status"] == "draining"
+    kit.release("middle")
+    assert worker.wait() == 0
+    assert check() == 1
 
 
 # contract: H6, K1
