@@ -8,7 +8,7 @@ from contextlib import closing
 
 from bench.places import Place
 from rowlock import App
-from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.jobs.claim import claim, peek_queue
 from rowlock.store.types import ClaimScope, VersionSet
 
 
@@ -26,6 +26,6 @@ def measure(place: Place, polls: int) -> tuple[float, float]:
             for source, times in zip(sources, took, strict=True):
                 began = time.perf_counter()
                 db.run(claim, source, 4)
-                db.run(peek, source)
+                db.run(peek_queue, source)
                 times.append(1000 * (time.perf_counter() - began))
     return statistics.median(took[0]), statistics.median(took[1])

@@ -17,7 +17,7 @@ from bench.places import Place, settle_down
 from rowlock import Access
 from rowlock.model.helpers.percentiles import BINS
 from rowlock.store import schema
-from rowlock.store.history import COLUMNS, IDS_PER_BUCKET, Counters, add
+from rowlock.store.history import COLUMNS, IDS_PER_BUCKET, Counters, add_counters
 from rowlock.store.sql_context import SqlContext
 
 HISTORY = {
@@ -163,7 +163,9 @@ def fill_history_and_batches(conn: sa.Connection, db: SqlContext, records: int) 
     """Write 96 buckets of history of each width, and open batches that are spread over all jobs."""
     kind, copied = db.dialect.name, ", ".join(("minutes", "expires_at", "queue", "job", *COLUMNS))
     counters = Counters(70, 1, 71, 900_000, 71, 50, *[(0, 1, 5, 20, 30, 10, 5, *[0] * (BINS - 7))] * 2)
-    add(conn, db, {(f"queue{n % 5}", f"shop.job{n}"): counters for n in range(min(JOBS, records // 1_000 + 1))})
+    add_counters(
+        conn, db, {(f"queue{n % 5}", f"shop.job{n}"): counters for n in range(min(JOBS, records // 1_000 + 1))}
+    )
     i = "CAST(seq AS SIGNED)" if kind == "mariadb" else "i"
     conn.exec_driver_sql(
         f"INSERT INTO rowlock_history (id, at, {copied})"

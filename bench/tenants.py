@@ -35,7 +35,7 @@ def _fill(conn: Connection, db: Database, *, has_outage: bool) -> None:
         error = "error_category = 'failed', error_class = 'partner.Timeout'"
         conn.exec_driver_sql(f"{ended} 'dead', {error} WHERE id > {JOBS // 3 * 2}")
     workers.write_alive(conn, db, "bench", "1", {"default": 4})
-    history.add(conn, db, {("default", "shop.charge"): history.Counters(succeeded=JOBS // 3)})
+    history.add_counters(conn, db, {("default", "shop.charge"): history.Counters(succeeded=JOBS // 3)})
 
 
 def _wait_for_diagnosis() -> None:

@@ -24,7 +24,7 @@ from rowlock.model.messages.log import log
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.payload.signature import read_parameters
 from rowlock.model.settings.settings import Settings
-from rowlock.store.admin.records import JobRecord, unfinished
+from rowlock.store.admin.records import JobRecord, unfinished_under_key
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
 from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts import thread_calls
@@ -251,7 +251,7 @@ def unfinished_jobs(app: App, task_id: str, *, database: str | None = None) -> l
     Returns:
         The jobs, newest first.
     """
-    return app.jobs._database(database).run(unfinished, task_id)  # noqa: SLF001
+    return app.jobs._database(database).run(unfinished_under_key, task_id)  # noqa: SLF001
 
 
 def has_unfinished(app: App, job: str, keys: list[str]) -> bool:

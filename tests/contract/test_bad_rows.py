@@ -346,13 +346,13 @@ def unreadable(shop: Shop, **options: Any) -> list[str]:
 def test_a_counter_that_would_overflow_stops_no_other(shop: Shop) -> None:  # contract: W7
     db, c, one = shop.live.store, schema.history.c, history.Counters(1, 1, 1, 1, 1, 1)
     counts = {("default", "bad"): one, ("default", "good"): one}
-    db.run(history.add, counts)
+    db.run(history.add_counters, counts)
     shop.execute(schema.history.update().where(c.job == "bad"), {"runs": 2**63 - 1})
     bad = sa.select(schema.history).where(c.runs == 2**63 - 1).order_by(c.id)
     before = shop.rows(bad)
-    db.run(history.add, counts)
+    db.run(history.add_counters, counts)
     assert shop.rows(bad) == before
-    totals = db.run(history.totals, history.Period(4, history.QUARTER))
+    totals = db.run(history.read_totals, history.Period(4, history.QUARTER))
     assert {each.job: each.succeeded for each in totals}["good"] == 2
 
 

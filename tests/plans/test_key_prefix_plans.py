@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlalchemy as sa
 
-from rowlock.store.admin.records import unfinished
+from rowlock.store.admin.records import unfinished_under_key
 from support.plans import measure
 
 
@@ -16,7 +16,7 @@ def test_the_jobs_of_a_task_are_found_by_an_index(app_factory, engine: sa.Engine
     app.enqueue_many([jobs[at % 2].using(key=key).prepare() for at, key in enumerate(keys)])
     with engine.connect() as conn:
         # MySQL counts the rows that it reads from its data dictionary when it first opens a table, 63 for the steps.
-        unfinished(conn, app.databases["default"], "78")
-        read = measure(conn, lambda: unfinished(conn, app.databases["default"], "77"))
+        unfinished_under_key(conn, app.databases["default"], "78")
+        read = measure(conn, lambda: unfinished_under_key(conn, app.databases["default"], "77"))
     assert sorted((each.job, each.key) for each in read.answer) == [("a", "77:2"), ("b", "77:1")]
     assert read.rows < 50

@@ -17,9 +17,9 @@ from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin import orphans
 from rowlock.store.admin.by_state import NEAR
-from rowlock.store.admin.counts import counts
+from rowlock.store.admin.counts import count_jobs
 from rowlock.store.admin.records import Filter, list_
-from rowlock.store.admin.scan import scan
+from rowlock.store.admin.scan import scan_jobs
 from rowlock.store.jobs.sagas import held_up_by_descendant
 from support.databases import Database
 from support.jobtable import NOON, JobTable
@@ -150,10 +150,12 @@ SELECT id, 'nap', 'sleep', 1, CASE state WHEN 'pending' THEN 'waiting' ELSE 'don
     with frozen_table.db.engine().connect() as conn:
         for statement in (jobs, steps, "VACUUM ANALYZE rowlock_job, rowlock_step"):
             conn.exec_driver_sql(statement)
-        read = measure(conn, lambda: counts(conn, frozen_table.db, [State.PENDING]))
+        read = measure(conn, lambda: count_jobs(conn, frozen_table.db, [State.PENDING]))
         of_other_job = Filter(values={"waiting": True, "job": "other"})
         listed = measure(conn, lambda: list_(conn, frozen_table.db, of_other_job))
-        scanned = measure(conn, lambda: scan(conn, frozen_table.db, of_other_job, limit=50, after=None, timeout_s=60))
+        scanned = measure(
+            conn, lambda: scan_jobs(conn, frozen_table.db, of_other_job, limit=50, after=None, timeout_s=60)
+        )
     assert [each.waiting for each in read.answer] == [sleeping]
     assert read.rows <= 2 * sleeping, read.plans
     assert listed.answer.items == []

@@ -40,7 +40,7 @@ def sweep_lease_of(table: JobTable) -> sweep_lease.SweepLease:
 
 
 def remove(db: Store, keys: list[Any], taken: sweep_lease.SweepLease) -> Callable[[], int]:
-    return lambda: db.run(sweep.remove, subject(db), 0, keys, taken)
+    return lambda: db.run(sweep.remove_rows, subject(db), 0, keys, taken)
 
 
 def left(table: JobTable) -> list[int]:

@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.jobs.claim import claim, peek_queue
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
 from rowlock.store.types import SYSTEM, Claimed, ClaimScope, Clock, LeaseRef, VersionSet
@@ -179,7 +179,7 @@ class JobTable:
         return (db or self.db).run(claim, self.scope(**scope), limit)
 
     def peek(self, **scope: Any) -> Any:
-        return self.db.run(peek, self.scope(**scope))
+        return self.db.run(peek_queue, self.scope(**scope))
 
     def rescue(self, limit: int = 200) -> list[Any]:
         return self.db.run(rescue, limit)

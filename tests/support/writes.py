@@ -129,7 +129,7 @@ class Writes:
         self.work.using(key="first").signal(NUDGE, 3)
         self.ids["signal"] = db.run(lambda conn, _: conn.scalar(sa.select(schema.signal.c.id)))
         app.queues.pause("shut")
-        db.run(limits.declare, app._declared_limits.values())
+        db.run(limits.declare_limits, app._declared_limits.values())
         app.limits.set("reset", concurrency=8)
         db.run(register, self._earlier._schedules.in_database("default"))
         for name in ("delete", "pause", "resume", "run"):

@@ -128,7 +128,7 @@ def proven(played: tuple[Path, str], tmp_path: Path) -> Callable[[str], dict[str
                 garbled = connection.scalar(sa.text("SELECT id FROM rowlock_job WHERE key = 'garbled'"))
                 connection.execute(sa.text(statement))
             facts = proof.Facts(pages=home / "pages", garbled=garbled, killed="A", survivor="B", takeover_s=3.0)
-            return {claim: held for held, claim, _ in proof.proofs(engine, facts)}
+            return {claim: held for held, claim, _ in proof.run_proofs(engine, facts)}
         finally:
             engine.dispose()
 
@@ -160,7 +160,7 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
         (tmp_path / name).write_text("text")
     (tmp_path / "binary.md").write_bytes(b"# \xff\x00 `code` and [a link](x)")
     (tmp_path / "large.md").write_bytes(b"x" * (markdown_reader.MAX_BYTES + 1))
-    found, notes = markdown_reader.stories([tmp_path])
+    found, notes = markdown_reader.read_stories([tmp_path])
     assert {story.slug: story.title for story in found} == {
         "a-b": "A b",
         "a-b-2": "a-b",
@@ -171,7 +171,7 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
 
 
 def test_the_package_ships_sample_pages() -> None:
-    found, notes = markdown_reader.stories([OWN])
+    found, notes = markdown_reader.read_stories([OWN])
     assert len(found) >= 5
     assert notes == []
     assert all(story.body.startswith("# ") for story in found)

@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 from rowlock.model.payload.codec import wire_type
-from rowlock.model.payload.fingerprint import canonical
+from rowlock.model.payload.fingerprint import canonical_json
 from rowlock.model.payload.model_id import Id
 from rowlock.model.payload.parameters import Parameters
 
@@ -211,8 +211,8 @@ def test_recursion_is_encoded_by_depth() -> None:  # contract: W4
 
 
 def test_canonical_text() -> None:  # contract: W4
-    assert canonical({"b": 1, "a": ["é"]}) == canonical({"a": ["é"], "b": 1})
-    assert canonical(["a", "b"]) != canonical(["b", "a"])
+    assert canonical_json({"b": 1, "a": ["é"]}) == canonical_json({"a": ["é"], "b": 1})
+    assert canonical_json(["a", "b"]) != canonical_json(["b", "a"])
 
 
 @dataclass

@@ -12,9 +12,9 @@ from sqlalchemy import create_engine
 from sqlalchemy.engine import URL
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.model.messages.masking import mask_urls, masked
+from rowlock.model.messages.masking import mask_urls, masked_url
 from rowlock.store.connections.targets import url_of
-from rowlock.store.driver_errors import address
+from rowlock.store.driver_errors import address_text
 from support.cli import commands
 
 PIECES = [*":/?#[]@&;=,%+ \n'\"\\é", "a", "5432", "://", "%40", "?password=", "&password=", "&%70assword=", "&a="]
@@ -36,7 +36,13 @@ def passwords_of(url: URL) -> list[str]:
 
 def outputs(text: str, url: URL) -> str:
     """Return each form in which Rowlock prints a URL."""
-    forms = [masked(text), mask_urls(f"can't open {text!r}"), masked(str(url)), address(url, None), url.username]
+    forms = [
+        masked_url(text),
+        mask_urls(f"can't open {text!r}"),
+        masked_url(str(url)),
+        address_text(url, None),
+        url.username,
+    ]
     return " ".join(map(str, forms))
 
 
@@ -76,7 +82,7 @@ def test_every_password_works_if_it_is_percent_encoded(layout: str, middle: str)
 @given(texts, texts)
 def test_a_url_that_cant_be_read_is_masked_too(user: str, middle: str) -> None:
     # contract: S6
-    assert "S3CR3T" not in masked(f"postgresql://{user}:S3CR3T{middle}S3CR3T@db:5432/shop?a=b")
+    assert "S3CR3T" not in masked_url(f"postgresql://{user}:S3CR3T{middle}S3CR3T@db:5432/shop?a=b")
 
 
 @pytest.mark.parametrize(
@@ -96,7 +102,7 @@ def test_a_password_that_would_be_read_as_another_part_is_refused(rest: str) -> 
     text = f"postgresql://{rest}"
     with pytest.raises(UnsupportedDatabase) as refused:
         url_of(text, "default")
-    assert "S3CR3T" not in f"{refused.value} {masked(text)}"
+    assert "S3CR3T" not in f"{refused.value} {masked_url(text)}"
 
 
 @pytest.mark.parametrize("rest", ["ann:a@S3CR3T@db/shop", "ann:a@S3CR3T/b@db/shop", "ann@db/shop&password=S3CR3T"])

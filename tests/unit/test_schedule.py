@@ -9,7 +9,7 @@ import pytest
 
 from rowlock import App, Context, Cron, Every, JobGroup
 from rowlock.errors import DeclarationError
-from rowlock.features.schedules.catch_up import Plan, plan, with_backlog
+from rowlock.features.schedules.catch_up import Plan, plan_runs, with_backlog
 from rowlock.features.schedules.schedule import Schedule, read_schedule, schedule_of
 
 POLICY: dict[str, Any] = {"max_attempts": 3, "timeout": 30}
@@ -121,9 +121,9 @@ def minutes(*numbers: int) -> list[datetime]:
 def test_nothing_is_planned_while_nothing_is_due(catch_up: str) -> None:
     # contract: T4, T6
     every = schedule("* * * * *", catch_up=catch_up)
-    assert plan(every, NOON, NOON + MINUTE - timedelta.resolution).times == []
-    assert plan(every, NOON, NOON - timedelta(days=3_650)) == Plan([], NOON, NOON + MINUTE, 0)
-    assert plan(every, NOON, NOON + MINUTE) == Plan(minutes(1), NOON + MINUTE, NOON + 2 * MINUTE, 0)
+    assert plan_runs(every, NOON, NOON + MINUTE - timedelta.resolution).times == []
+    assert plan_runs(every, NOON, NOON - timedelta(days=3_650)) == Plan([], NOON, NOON + MINUTE, 0)
+    assert plan_runs(every, NOON, NOON + MINUTE) == Plan(minutes(1), NOON + MINUTE, NOON + 2 * MINUTE, 0)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -140,7 +140,7 @@ def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
         current = now.replace(second=0)
         last, made, left_out = NOON, list[datetime](), 0
         while last < now:
-            one = plan(given, last, now)
+            one = plan_runs(given, last, now)
             assert last < one.cursor <= now
             assert len(one.times) <= 256
             made, left_out, last = [*made, *one.times], left_out + one.missed, one.cursor
@@ -165,7 +165,7 @@ def test_count_is_the_number_of_minutes() -> None:
 
 def test_a_clock_behind_the_cursor_does_not_move_it_back() -> None:  # contract: T5
     minutely = schedule_of("* * * * *", {}, where="")
-    assert plan(minutely, NOON, NOON - 5 * MINUTE) == Plan([], NOON, NOON + MINUTE, 0)
+    assert plan_runs(minutely, NOON, NOON - 5 * MINUTE) == Plan([], NOON, NOON + MINUTE, 0)
 
 
 @pytest.mark.parametrize(("catch_up", "kept"), [("all", [9, 2]), ("latest", [2]), ("none", [])])

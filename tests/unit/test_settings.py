@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from rowlock.errors import RowlockError, SettingsError
 from rowlock.model.attempts.backoff import Backoff
-from rowlock.model.messages.masking import masked
+from rowlock.model.messages.masking import masked_url
 from rowlock.model.settings.settings import Settings, effective_values, has_setting, workers_for
 
 URL = "postgresql://app:S3CR3T@db/shop"
@@ -424,7 +424,7 @@ def test_a_url_in_the_wrong_place_is_not_shown(source: object) -> None:
 def test_a_url_is_shown_without_its_secrets(url: str, shown: str) -> None:
     # contract: M1, S6
     settings = Settings.load({"database": {"default": {"url": url}}})
-    assert masked(url) == shown
+    assert masked_url(url) == shown
     assert effective_values(settings)["database"]["default"]["url"] == shown
     for text in (repr(settings), str(settings), repr(settings.database), repr(settings.database["default"].url)):
         assert "S3CR3T" not in text

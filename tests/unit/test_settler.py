@@ -15,13 +15,13 @@ import pytest
 from rowlock import JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.model.attempts.attachments import Attachment
-from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State, success
+from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State, success_settlement
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types import ClaimResult, SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
-from rowlock.worker.background_service import supervised
+from rowlock.worker.background_service import run_supervised
 from rowlock.worker.claim.claimers import JobClaimer
 from rowlock.worker.runtime import fault_points
 from rowlock.worker.settler import Settler
@@ -42,7 +42,7 @@ async def settling(**answers: Any) -> AsyncIterator[tuple[SlotsHarness, Settler]
     settler = Settler(db, harness.service_health("settler"), source, on_written=lambda: None)
     harness.settler = harness.slots.settler = settler
     beat = harness.health.beat("settler")
-    task = asyncio.create_task(supervised(settler.run, beat, harness.stuck.append))
+    task = asyncio.create_task(run_supervised(settler.run, beat, harness.stuck.append))
     try:
         yield harness, settler
     finally:
@@ -213,7 +213,7 @@ async def test_one_id_with_two_tokens_never_shares_a_statement() -> None:
         await harness.ended()
         await flushed(settler)
         for token in (record.token, "another"):
-            settler.add(attempt, success(record.id, token))
+            settler.add(attempt, success_settlement(record.id, token))
         await flushed(settler)
         assert [len(args[0]) for args in harness.db.called("settle")] == [1, 1, 1]
 
@@ -247,7 +247,7 @@ class SteppedSettler:
         record = self.harness.record(self.job, limited=limited, lease_ms=600_000)
         attempt = Attempt(self.harness.slots, record, monotonic())
         attempt.transaction = Mock(in_doubt=in_doubt)
-        self.settler.add(attempt, msgspec.structs.replace(success(record.id, record.token), **changes))
+        self.settler.add(attempt, msgspec.structs.replace(success_settlement(record.id, record.token), **changes))
         return attempt
 
 

@@ -20,7 +20,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.testing import fault
 from rowlock.worker import host
 from rowlock.worker.attempts import stray_tasks
-from rowlock.worker.background_service import supervised
+from rowlock.worker.background_service import run_supervised
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.events import Event, EventEmitter, Hooks
@@ -207,7 +207,7 @@ async def test_a_crashed_loop_is_restarted_until_its_fifth_crash() -> None:
         raise SystemExit(len(ends)) if len(ends) % 2 else RuntimeError
 
     async with asyncio.timeout(20):
-        await supervised(body, health.beat("sweeper"), stuck.append)
+        await run_supervised(body, health.beat("sweeper"), stuck.append)
     assert len(ends) == 5
     assert stuck == ["the loop 'sweeper' crashed 5 times within a minute"]
 
@@ -227,7 +227,7 @@ async def test_crashes_over_a_minute_apart_stop_nothing(
             raise RuntimeError
 
     async with asyncio.timeout(20):
-        await supervised(body, Health().beat("sweeper"), stuck.append)
+        await run_supervised(body, Health().beat("sweeper"), stuck.append)
     assert (len(ends), len(stuck)) == ((5, 1) if given_up else (20, 0))
 
 
@@ -330,7 +330,8 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)
     answers = dict.fromkeys(
-        ("announce", "delete_abandoned", "unknown_versions", "runnable_blocked", "left_over", "paused"), lambda *_: []
+        ("announce", "delete_abandoned", "unknown_versions", "runnable_blocked", "left_over", "paused_queues"),
+        lambda *_: [],
     )
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])

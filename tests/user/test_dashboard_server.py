@@ -23,7 +23,7 @@ import pytest
 import trustme
 
 from rowlock import App
-from rowlock.store.history import QUARTER, Period, history
+from rowlock.store.history import QUARTER, Period, read_history
 from support.crawler import Target, crawl, targets_in
 from support.waiting import BOUND, wait_until
 from support.zygote import Forked, run_python
@@ -215,7 +215,7 @@ def test_the_demo_has_a_history_and_problems_that_a_replay_solves(tmp_path: Path
         overview = visitor.get(url)
         assert "demo/shop.py:" in overview.text  # where an error was raised
         assert {problem.kind for problem in app.status().problems} == {"dead", "outstanding_compensation"}
-        *day, _current = app.databases["default"].run(history, Period(96, QUARTER)).values()
+        *day, _current = app.databases["default"].run(read_history, Period(96, QUARTER)).values()
         assert all(each.succeeded for each in day)
         waiting = app.jobs.list(state="waiting").items
         assert len({[*app.steps.get(job.id).steps][-1].name for job in waiting}) >= 4

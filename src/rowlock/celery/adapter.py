@@ -29,7 +29,7 @@ from rowlock.celery import checks, internals, results, settings, transport
 from rowlock.celery.chords import stuck_chords
 from rowlock.celery.control import Control
 from rowlock.celery.message import TaskPayload
-from rowlock.celery.move import move, stranded
+from rowlock.celery.move import count_stranded_tasks, move
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.runner import Runner
@@ -114,7 +114,7 @@ class Adapter:
         app.on_load(self._load)
         adapters.add_problems(app, lambda database: stuck_chords(self.celery, app, database))
         self.move = partial(move, self.publisher)
-        self.stranded = partial(stranded, self.jobs)
+        self.stranded = partial(count_stranded_tasks, self.jobs)
         _by_app[id(app)] = self
 
     def _load(self) -> None:

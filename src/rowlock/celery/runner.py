@@ -28,7 +28,7 @@ from rowlock.celery.publisher import Publisher, Unsent, key_from
 from rowlock.celery.revocations import Revocations
 from rowlock.celery.sidecar import Delivery, Sidecar
 from rowlock.celery.task_jobs import REPEATABLE, TaskJob, TaskJobs
-from rowlock.celery.tracing import TaskOutcome, traced
+from rowlock.celery.tracing import TaskOutcome, call_traced
 from rowlock.errors import DatabaseUnavailable, HandlerKilled
 
 PAUSE_S = 1.0
@@ -183,7 +183,7 @@ class Runner:
 
         try:
             # A test's transaction is the only one, so a retry would be rolled back with the task's writes.
-            result, ended = traced(self._publisher, attempt, str(request.id), call, defers=True)
+            result, ended = call_traced(self._publisher, attempt, str(request.id), call, defers=True)
         except (SystemExit, KeyboardInterrupt) as error:
             return TaskOutcome("crashed", f"the task raised {type(error).__name__}")
         if ended.how == "rejected":

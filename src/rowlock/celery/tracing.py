@@ -54,10 +54,10 @@ def in_pool(
     lease_s = attempt.record.lease_ms / 1000
     call = partial(trace, name, task_id, *more)
     outage_end = partial(bootsteps[bootstep].outage_end, slot)
-    return traced(publisher, attempt, task_id, call, max_wait_s=lease_s, outage_end=outage_end)
+    return call_traced(publisher, attempt, task_id, call, max_wait_s=lease_s, outage_end=outage_end)
 
 
-def traced(
+def call_traced(
     publisher: Publisher, attempt: HostedAttempt, task_id: str, trace: Callable[[], Any], **options: Any
 ) -> tuple[Any, TaskOutcome]:
     """Call `trace`, which returns Celery's `(failed, value, runtime)`. Return that, and how the task has ended.

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.model.messages.log import log
-from rowlock.model.messages.log_labels import job_fields, job_label, noun
+from rowlock.model.messages.log_labels import job_fields, job_label, record_noun
 
 if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
@@ -60,7 +60,7 @@ class AttemptLog:
         duration_text = "" if event.seconds is None else f" {preposition} {event.seconds:.3f} s"
         waiting = f"waiting for {event.waits_for}" if outcome == "wait" else "compensating"
         state = waiting if event.waits_for else event.state
-        state_text = "" if state == "succeeded" else f"; the {noun(event.is_row)} is {state}"
+        state_text = "" if state == "succeeded" else f"; the {record_noun(event.is_row)} is {state}"
         outcome_text = f"{f'attempt {event.attempt}' if event.attempt else 'it'} {_PHRASES.get(outcome, outcome)}"
         log.info(
             "%s: %s%s%s",

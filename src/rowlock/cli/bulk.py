@@ -299,10 +299,10 @@ def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:
 
 
 def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
-    from rowlock.features.steps.outstanding_compensations import protected
+    from rowlock.features.steps.outstanding_compensations import protected_jobs
 
     def count_skipped(name: str) -> int:
-        ids = scope.databases[name].run(protected)
+        ids = scope.databases[name].run(protected_jobs)
         forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
         return forced.count + forced.conflicts - plain.count - plain.conflicts - plain.refused
 

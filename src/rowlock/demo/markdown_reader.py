@@ -31,7 +31,7 @@ class Story:
     body: str
 
 
-def stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
+def read_stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
     """Return the stories in these folders and files, and a message for each thing that was left out."""
     articles: list[Story] = []
     notes: list[str] = []

@@ -29,7 +29,7 @@ class Facts(NamedTuple):
     takeover_s: float
 
 
-def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
+def run_proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
     """Run the final checks, in display order."""
     with engine.connect() as connection:
         articles = _articles(connection)

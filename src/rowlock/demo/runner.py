@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from rowlock.demo.markdown_reader import DemoError, Story, stories
+from rowlock.demo.markdown_reader import DemoError, Story, read_stories
 from rowlock.demo.screen import Screen
 
 OWN = Path(__file__).parent / "articles"
@@ -62,14 +62,14 @@ def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
         raise DemoError(
             f"--input {missing[0]}: there is no such file or folder. Pass a Markdown file, or a folder of them."
         )
-    read, notes = stories(inputs or [OWN])
+    read, notes = read_stories(inputs or [OWN])
     if not read:
         raise DemoError(
             f"--input {', '.join(map(str, inputs))}: no Markdown file was found. Pass a folder with *.md files."
         )
     if len(read) < FEWEST:
         notes.append(f"the demo needs {FEWEST} articles, so it added {FEWEST - len(read)} of Rowlock's own")
-        read = stories([*inputs, OWN])[0][:FEWEST]
+        read = read_stories([*inputs, OWN])[0][:FEWEST]
     return read, notes
 
 

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 from rowlock import App
 from rowlock.demo import shop
 from rowlock.model.helpers.percentiles import BINS, bin_of
-from rowlock.store.history import MINUTE, QUARTER, Counters, add, bucket_start
+from rowlock.store.history import MINUTE, QUARTER, Counters, add_counters, bucket_start
 from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
 
@@ -76,7 +76,7 @@ def _fill_charts(conn: Connection, db: SqlContext) -> None:
                 ("mail", "shop.send_invoice"): _counters(placed, 0, 0.2, minutes),
                 ("default", "shop.book_shipping"): _counters(placed - failed, failed, 2 if failed else 0.5, minutes),
             }
-            add(conn, db, counters, now - at)
+            add_counters(conn, db, counters, now - at)
             at += minutes * MINUTE
 
 

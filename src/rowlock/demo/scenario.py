@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from rowlock.demo import newsroom
 from rowlock.demo.markdown_reader import DemoError, Story
 from rowlock.demo.newsroom import Accident, Article, Publish, Stage, app
-from rowlock.demo.proof import Facts, proofs
+from rowlock.demo.proof import Facts, run_proofs
 from rowlock.demo.screen import Screen
 from rowlock.demo.workers import Worker
 
@@ -60,7 +60,7 @@ class Scenario:
             self.screen.happened(f"front page written; {survivor.name} drained on SIGTERM, exit code {code}")
             self.screen.heading("What the tables say")
             results = list(
-                proofs(self.engine, Facts(self.home / "pages", garbled, victim.name, survivor.name, takeover_s))
+                run_proofs(self.engine, Facts(self.home / "pages", garbled, victim.name, survivor.name, takeover_s))
             )
             for proof in results:
                 self.screen.proof(*proof)

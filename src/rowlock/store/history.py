@@ -103,7 +103,7 @@ class Totals(NamedTuple):
         return self.counters.failed
 
 
-def combined(counters: Iterable[Counters]) -> Counters:
+def sum_counters(counters: Iterable[Counters]) -> Counters:
     """Return the sum of these counters."""
     return Counters.of(map(sum, zip(Counters().numbers, *(each.numbers for each in counters), strict=True)))
 
@@ -122,7 +122,7 @@ def _first_id(start: datetime, width: timedelta) -> int:
     return int(start.timestamp() // width.total_seconds()) * IDS_PER_BUCKET
 
 
-def add(
+def add_counters(
     conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], age: timedelta = timedelta(0)
 ) -> None:
     """Add counters, keyed by queue and job, to the buckets of the time that is `age` ago."""
@@ -151,7 +151,7 @@ def add(
         conn.execute(statement, params)
 
 
-def history(
+def read_history(
     conn: Connection,
     db: SqlContext,
     period: Period,
@@ -168,7 +168,7 @@ def history(
     return {at: counters.get(at, Counters()) for at in starts}
 
 
-def totals(
+def read_totals(
     conn: Connection,
     db: SqlContext,
     period: Period,

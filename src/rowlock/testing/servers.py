@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import ArgumentError, KitError, MissingDriver
-from rowlock.model.messages.masking import masked
+from rowlock.model.messages.masking import masked_url
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.targets import url_of
 from rowlock.store.sql_context import SqlContext
@@ -62,7 +62,9 @@ def _find_server(kind: str, env_url: str | None) -> URL | str:
     """Return the server's URL, or an error message that lists what was tried."""
     if env_url:
         refusal = _refusal(url := url_of(env_url, kind))
-        return url if refusal is None else f"{VARIABLES[kind]} is {masked(env_url)}, which does not answer: {refusal}"
+        return (
+            url if refusal is None else f"{VARIABLES[kind]} is {masked_url(env_url)}, which does not answer: {refusal}"
+        )
     tried: list[str] = []
     for url in _local_urls(kind):
         if (refusal := _refusal(url, real_mysql=kind == "mysql")) is None:

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from rowlock.model.helpers.durations import humanize
-from rowlock.store.history import MINUTE, Counters, combined
+from rowlock.store.history import MINUTE, Counters, sum_counters
 from rowlock.web.formatting import duration
 
 MIN_HEIGHT_PERCENT = 3.0
@@ -89,7 +89,7 @@ def _build_chart(title: str, history: History, measure: Callable[[Counters], Bar
         bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed, tail))
     caption = f"peak {'minute' if width == MINUTE else humanize(width)}: {tallest.label}" if tallest.height else "none"
     ticks = [duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (axis_max, tick)]
-    return Chart(title, bars, caption, len(bars) * width, combined(history.values()), [*ticks, "0"])
+    return Chart(title, bars, caption, len(bars) * width, sum_counters(history.values()), [*ticks, "0"])
 
 
 def _round_tick(peak: float, *, is_time: bool) -> float:

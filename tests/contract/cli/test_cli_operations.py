@@ -19,7 +19,7 @@ from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.progress import Progress
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.model.jobs.limits import read_limit
-from rowlock.store.admin.limits import declare
+from rowlock.store.admin.limits import declare_limits
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
 from rowlock.store.jobs.settle import settle
@@ -306,7 +306,7 @@ def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> 
 @pytest.mark.sql
 def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
     limits = [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)]
-    table.db.run(declare, limits)
+    table.db.run(declare_limits, limits)
     [held] = table.running(lock_name="a", limit_name="partner:7")
     [waiting] = table.add(lock_name="a", limit_name="partner:7")
 
@@ -317,7 +317,7 @@ def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
     assert cli("limits", "set", "partner", "--concurrency", "0", "--by", "ann").out == (
         "limit 'partner' was changed, and keeps the new values until you reset it\n"
     )
-    table.db.run(declare, limits)  # the next deploy
+    table.db.run(declare_limits, limits)  # the next deploy
     assert shown()[1] == ["partner", "0", "an operator", "1"]
     assert cli("limits", "reset", "partner", "--json").json == {"limit": "partner", "changed": True}
     assert [limit["concurrency"] for limit in cli("limits", "list", "--json").json] == [None, 5]

@@ -19,8 +19,8 @@ from rowlock.errors import DeclarationError
 from rowlock.model.jobs.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin import failures
-from rowlock.store.admin.limits import declare
-from rowlock.store.history import Counters, add
+from rowlock.store.admin.limits import declare_limits
+from rowlock.store.history import Counters, add_counters
 from rowlock.store.workers import write_alive
 from rowlock.web.authentication import TokenGuard
 from rowlock.web.dashboard import dashboard
@@ -228,7 +228,7 @@ def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -
         conn.execute(schema.step.insert().values(**wait, started_at=now, saved_at=now))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})
     shop.queues.pause(HOSTILE[:100], by=HOSTILE)
-    table.db.run(add, {(HOSTILE, HOSTILE): Counters(1)})
+    table.db.run(add_counters, {(HOSTILE, HOSTILE): Counters(1)})
     for path in (*PAGES, f"/jobs/{dead}", f"/jobs/{dead}?show=arguments", f"/change?action=replay&job={HOSTILE}"):
         text = ada.get(path).text
         assert "<script>alert" not in text, path
@@ -611,7 +611,7 @@ def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2,
 
 
 def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:  # contract: D2, F4
-    table.db.run(declare, [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)])
+    table.db.run(declare_limits, [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)])
     assert "Change" not in eve.text("/limits")
     said = ada.text_after(ada.post("/limits", action="set", name="partner", concurrency="2"))
     assert "Limit partner was changed." in said

@@ -134,7 +134,7 @@ def add_names(table: JobTable, engine: sa.Engine, numbers: range) -> None:
         lists = [wait_list | {"queue": f"q-{n:04}", "wait_key": f"{n}"} for n in numbers]
         conn.execute(schema.wait_list.insert(), lists)
         conn.execute(schema.pause.insert(), [{"queue": f"paused-{n}", "paused_at": at} for n in numbers[:5]])
-    table.db.run(history.add, {(f"q-{n:04}", "a"): history.Counters(succeeded=1) for n in numbers})
+    table.db.run(history.add_counters, {(f"q-{n:04}", "a"): history.Counters(succeeded=1) for n in numbers})
 
 
 @pytest.mark.sql

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 from rowlock import App, BatchEnded, JobGroup
 from rowlock.store.admin import scan
-from rowlock.store.admin.limits import declare
+from rowlock.store.admin.limits import declare_limits
 from rowlock.store.workers import write_alive
 from support.databases import Database
 from support.jobtable import JobTable
@@ -155,9 +155,9 @@ def test_small_schemas_dont_shorten_the_search_of_a_large_one(
 
     def timed_scan(*arguments: Any, **options: Any) -> Any:
         timeouts.append(options["timeout_s"])
-        return scan.scan(*arguments, **options)
+        return scan.scan_jobs(*arguments, **options)
 
-    monkeypatch.setattr("rowlock.web.pages.jobs.scan", timed_scan)
+    monkeypatch.setattr("rowlock.web.pages.jobs.scan_jobs", timed_scan)
     try:
         ids = {name: charge.using(schema=name, key="rare").enqueue().id for name in (large, small)}
         app.enqueue_many([charge.using(schema=large).prepare()] * 8)
@@ -219,5 +219,5 @@ def test_lists_survive_any_payload(ada: Visitor, table: JobTable) -> None:  # co
 @pytest.mark.rest
 def test_a_limit_shows_its_per_template(app: App, ada: Visitor, table: JobTable) -> None:  # contract: D1
     app.limit("partner", concurrency=2, per="{customer}")
-    table.db.run(declare, app._declared_limits.values())
+    table.db.run(declare_limits, app._declared_limits.values())
     assert "partner per {customer}" in ada.text("/limits")

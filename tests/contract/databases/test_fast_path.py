@@ -13,11 +13,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from chaos.aims import cut_statements
 from rowlock import App
 from rowlock.errors import DatabaseUnavailable, NotMigrated
-from rowlock.model.attempts.settlement import success
+from rowlock.model.attempts.settlement import success_settlement
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.driver import fast_path
-from rowlock.store.jobs.claim import peek, settle_and_claim
+from rowlock.store.jobs.claim import peek_queue, settle_and_claim
 from rowlock.store.jobs.renew import renew
 from rowlock.store.jobs.settle import settle
 from support.databases import Database
@@ -61,14 +61,14 @@ async def test_the_frequent_statements_skip_sqlalchemys_execution(
         pytest.skip("Citus has statements of its own, which go through SQLAlchemy")
     db, scope, (first, second, third) = table.db, table.scope(), table.running(3)
     pending = table.add(2)
-    await db.aread(peek, scope)
+    await db.aread(peek_queue, scope)
     ping.enqueue()
     executed.clear()
     assert ping.enqueue().created
-    assert (await db.aread(peek, scope)).due
-    claimed, settled = await db.arun(settle_and_claim, scope, 2, SuspectPolicy.ALL, [success(*first[:2])])
+    assert (await db.aread(peek_queue, scope)).due
+    claimed, settled = await db.arun(settle_and_claim, scope, 2, SuspectPolicy.ALL, [success_settlement(*first[:2])])
     assert ([record.id for record in claimed], settled) == (pending, {first.id})
-    assert await db.arun(settle, [success(*second[:2])]) == ["settled"]
+    assert await db.arun(settle, [success_settlement(*second[:2])]) == ["settled"]
     assert db.run(renew, [third]).renewed == {third.id}
     await db.aclose()
     once = "SET SESSION wait_timeout"  # MySQL gets this before a connection's first transaction
@@ -157,14 +157,14 @@ async def test_a_claim_takes_two_round_trips(
     async with opened(target, clock=table.db.clock) as db:
         await db.arun(settle_and_claim, scope, 4, SuspectPolicy.ONE, [])  # connects, and stores the version set
         table.add(1)
-        assert (await round_trips(peek))[0] == 1
+        assert (await round_trips(peek_queue))[0] == 1
         trips, (claimed, _) = await round_trips(settle_and_claim, 4, SuspectPolicy.ONE, [])
         assert (trips, len(claimed)) == (2, 1)
 
         table.add(1, key="a key")
         table.add(17)
         for expected in (4, 4, 4, 4, 2, 0):
-            successes = [success(record.id, record.token) for record in claimed]
+            successes = [success_settlement(record.id, record.token) for record in claimed]
             trips, (claimed, settled) = await round_trips(settle_and_claim, 4, SuspectPolicy.ONE, successes)
             assert (trips, len(claimed), settled) == (2, expected, {each.id for each in successes})
     assert table.states() == ["succeeded"] * 19
@@ -212,7 +212,9 @@ async def test_a_claim_works_where_several_statements_are_refused(table: JobTabl
     with closing(engine.raw_connection()) as raw, pytest.raises(Exception, match=r"(?i)syntax"):
         raw.cursor().execute("DO 1; DO 2")
     async with opened(engine, clock=table.db.clock) as db:
-        claimed, settled = await db.arun(settle_and_claim, table.scope(), 2, SuspectPolicy.ONE, [success(*held[:2])])
+        claimed, settled = await db.arun(
+            settle_and_claim, table.scope(), 2, SuspectPolicy.ONE, [success_settlement(*held[:2])]
+        )
     assert ([record.id for record in claimed], settled) == (pending, {held.id})
     assert table.states() == ["succeeded", "running", "running"]
 

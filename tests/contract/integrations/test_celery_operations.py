@@ -103,7 +103,7 @@ def test_only_a_retry_with_a_cause_is_a_failure_in_the_charts(shop: Shop):
         wait_until(lambda: shop.jobs(state="succeeded"))
     settled = shop.app.metrics()["rowlock_settled"]
     assert [settled.value(outcome=each) for each in ("retried", "succeeded", "failed")] == [3, 1, 0]
-    [total] = shop.app.databases["default"].run(history.totals, history.Period(5, history.MINUTE))
+    [total] = shop.app.databases["default"].run(history.read_totals, history.Period(5, history.MINUTE))
     assert (total.succeeded, total.failed) == (1, 2)
 
 

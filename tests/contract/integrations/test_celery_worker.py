@@ -23,7 +23,7 @@ from rowlock.celery import attach
 from rowlock.errors import ArgumentError, DatabaseUnavailable, DeclarationError
 from rowlock.store import schema
 from rowlock.store.jobs.insert import Insertion
-from rowlock.store.jobs.renew import reclaim, valid_leases
+from rowlock.store.jobs.renew import reclaim_job, valid_leases
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
 from support.jobtable import with_end
@@ -555,7 +555,7 @@ def test_a_reclaim_undoes_only_the_loss(shop: Shop, engine, state, token, attemp
     with engine.begin() as connection:
         connection.execute(schema.job.update().values(**with_end(row), lease_expires_at=schema.job.c.created_at))
     db, record = shop.app.databases["default"], Mock(id=shop.jobs()[0].id, token="own", attempt=1, lease_ms=600_000)
-    assert db.run(reclaim, record, "worker") == bool(db.run(valid_leases, [(record.id, "own")])) == expected
+    assert db.run(reclaim_job, record, "worker") == bool(db.run(valid_leases, [(record.id, "own")])) == expected
 
 
 @pytest.mark.rest
@@ -565,7 +565,7 @@ def test_a_reclaim_does_not_wait_for_a_locked_row(shop: Shop, database):  # cont
     db, record = shop.app.databases["default"], Mock(id=shop.jobs()[0].id, token="own", attempt=1, lease_ms=600_000)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=record.id)
-        assert db.run(reclaim, record, "worker") is None
-    assert db.run(reclaim, record, "worker") is True
+        assert db.run(reclaim_job, record, "worker") is None
+    assert db.run(reclaim_job, record, "worker") is True
     record.id += 1
-    assert db.run(reclaim, record, "worker") is False
+    assert db.run(reclaim_job, record, "worker") is False

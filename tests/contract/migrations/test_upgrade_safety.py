@@ -70,7 +70,7 @@ def execute(db: Store, statement: str) -> None:
 
 
 def has_column(db: Store) -> bool:
-    return "extra" in db.run(migration.parts, JOB)
+    return "extra" in db.run(migration.table_parts, JOB)
 
 
 @contextmanager

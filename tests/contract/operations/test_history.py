@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from rowlock import App, JobGroup
 from rowlock.store import schema
-from rowlock.store.history import MINUTE, QUARTER, Counters, Period, add, history, totals
+from rowlock.store.history import MINUTE, QUARTER, Counters, Period, add_counters, read_history, read_totals
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance import history_writer
 from rowlock.worker.monitoring.metrics import Series
@@ -35,15 +35,15 @@ def app(app_factory: Callable[..., App]) -> App:
 def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -> None:  # contract: D6
     with JobTable(migrated_database) as table:
         for minutes in (1, 13, 1, 30):
-            table.db.run(add, {("q", "a"): Counters(5, 1), ("r", "ü:%"): Counters(1)})
+            table.db.run(add_counters, {("q", "a"): Counters(5, 1), ("r", "ü:%"): Counters(1)})
             table.clock.move(minutes=minutes)
-        table.db.run(add, {("r", "a"): Counters(7)})
+        table.db.run(add_counters, {("r", "a"): Counters(7)})
 
         def succeeded(**names: str) -> list[int]:
-            return [each.succeeded for each in table.db.run(history, HOUR, **names).values()]
+            return [each.succeeded for each in table.db.run(read_history, HOUR, **names).values()]
 
         assert (succeeded(), succeeded(job="a"), succeeded(queue="r")) == ([18, 6, 0, 7], [15, 5, 0, 7], [3, 1, 0, 7])
-        assert table.db.run(totals, Period(3, QUARTER)) == [
+        assert table.db.run(read_totals, Period(3, QUARTER)) == [
             ("q", "a", Counters(5, 1)),
             ("r", "a", Counters(7)),
             ("r", "ü:%", Counters(1)),
@@ -53,19 +53,19 @@ def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -
 @pytest.mark.rest
 def test_concurrent_workers_lose_no_counts(table: JobTable) -> None:  # contract: D6
     def write(n: int) -> None:
-        table.db.run(add, {("q", f"job{job}"): Counters(1) for job in range(120)[:: 1 if n % 2 else -1]})
+        table.db.run(add_counters, {("q", f"job{job}"): Counters(1) for job in range(120)[:: 1 if n % 2 else -1]})
 
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(write, range(12)))
-    assert [each.succeeded for each in table.db.run(totals, HOUR)] == [12] * 120
+    assert [each.succeeded for each in table.db.run(read_totals, HOUR)] == [12] * 120
 
 
 def test_the_last_hour_has_a_bucket_for_each_minute(migrated_database: Database) -> None:  # contract: D6
     fast, slow = timed([0.1] * 9, [0.0] * 9, succeeded=9), timed([30], [4], failed=1)
     with JobTable(migrated_database) as table:
         for age, counters in ((60, fast), (59, slow), (2, fast), (2, slow), (0, fast)):
-            table.db.run(add, {("q", "a"): counters}, age * MINUTE)
-        minutes = list(table.db.run(history, Period(60, MINUTE), bins=True).values())
+            table.db.run(add_counters, {("q", "a"): counters}, age * MINUTE)
+        minutes = list(table.db.run(read_history, Period(60, MINUTE), bins=True).values())
     both = timed([0.1] * 9 + [30], [0.0] * 9 + [4], succeeded=9, failed=1)
     assert minutes == [slow, *[Counters()] * 56, both, Counters(), fast]
 
@@ -74,7 +74,7 @@ def test_the_last_hour_has_a_bucket_for_each_minute(migrated_database: Database)
 def test_each_width_is_kept_as_long_as_a_chart_shows_it(app: App, engine: sa.Engine) -> None:  # contract: D6
     with TestApp(app, engine=engine) as t:
         for job, hours in (("now", 0), ("hours", 3), ("days", 48), ("weeks", 200)):
-            t._test_databases["default"].run(add, {("q", job): Counters(1)}, timedelta(hours=hours))
+            t._test_databases["default"].run(add_counters, {("q", job): Counters(1)}, timedelta(hours=hours))
         t.sweep()
         with engine.connect() as conn:
             kept = conn.execute(sa.select(schema.history.c.job, schema.history.c.minutes)).all()
@@ -90,17 +90,17 @@ def test_the_waits_of_a_large_backlog_dont_overflow(app: App, table: JobTable) -
     series.count_claimed(86_400)
     one = history_writer._counters(series)
     for _ in range(2):
-        table.db.run(add, {("q", "a"): Counters.of(number * jobs for number in one.numbers)})
-    [(_, _, counters)] = table.db.run(totals, HOUR, bins=True)
+        table.db.run(add_counters, {("q", "a"): Counters.of(number * jobs for number in one.numbers)})
+    [(_, _, counters)] = table.db.run(read_totals, HOUR, bins=True)
     assert (counters.claims, counters.waiting_time(50), app.status().problems) == (2 * jobs, timedelta(days=1), ())
 
 
 @pytest.mark.parametrize("value", [-1, 2**63 - 1])
 def test_a_row_with_a_bad_bin_is_skipped_and_named(app: App, table: JobTable, value: int) -> None:  # contract: W7
-    table.db.run(add, {("q", job): timed([1], [1], succeeded=1) for job in "ab"})
+    table.db.run(add_counters, {("q", job): timed([1], [1], succeeded=1) for job in "ab"})
     damage = schema.history.update().where(schema.history.c.job == "b").values(wait_27=value)
     table.db.run(lambda conn, _db: conn.execute(damage).rowcount)
-    assert [each.job for each in table.db.run(totals, HOUR, bins=True)] == ["a"]
+    assert [each.job for each in table.db.run(read_totals, HOUR, bins=True)] == ["a"]
     [problem] = app.status().problems
     assert problem.summary.startswith("3 rows of rowlock_history can't be read")
 
@@ -111,10 +111,10 @@ def test_charts_show_the_median_and_the_95th_percentile(
 ) -> None:  # contract: D6
     ada = Visitor(app_factory().dashboard(authorize=by_name))
     table.db.run(
-        add, {("q", "a"): timed([0.4] * 9 + [12], [0.01] * 10, succeeded=9, failed=1), ("r", "b"): Counters(9)}
+        add_counters, {("q", "a"): timed([0.4] * 9 + [12], [0.01] * 10, succeeded=9, failed=1), ("r", "b"): Counters(9)}
     )
-    table.db.run(add, {("q", "a"): timed([90], [0.012], succeeded=1)}, timedelta(days=2))
-    table.db.run(add, {("r", "nightly"): timed([61], [0], succeeded=1)}, timedelta(hours=5))
+    table.db.run(add_counters, {("q", "a"): timed([90], [0.012], succeeded=1)}, timedelta(days=2))
+    table.db.run(add_counters, {("r", "nightly"): timed([61], [0], succeeded=1)}, timedelta(hours=5))
     hour = ada.text("/charts")
     assert "Succeeded 18" in hour
     assert "Failures peak minute: 1 failed" in hour
@@ -143,7 +143,7 @@ def test_a_worker_records_run_and_waiting_times(
         table.change(id, run_at=datetime.now(UTC) - timedelta(hours=1))
     with app.worker_thread():
         wait_until(lambda: all(app.jobs.get(id).finished_at for id in ids))
-    [(queue, job, counters)] = table.db.run(totals, HOUR, bins=True)
+    [(queue, job, counters)] = table.db.run(read_totals, HOUR, bins=True)
     assert (queue, job, counters.succeeded, counters.failed, counters.runs) == ("math", "divide", 2, 1, 3)
     assert counters.run_us > 0
     assert (sum(counters.run_bins), sum(counters.wait_bins)) == (3, 3)
@@ -164,5 +164,5 @@ async def test_queue_tables_have_a_history(app_factory: Callable[..., App], data
     mail.add("a", "b", "bad")
     async with live.worker():
         await mail.until_empty()
-    [found] = live.store.run(totals, HOUR)
+    [found] = live.store.run(read_totals, HOUR)
     assert (found.succeeded, found.failed, found.counters.runs) == (2, 1, 3)

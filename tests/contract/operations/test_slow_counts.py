@@ -72,7 +72,7 @@ def scraper(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sc
 @any_database
 @pytest.mark.parametrize("interval_s", [60, 600])
 def test_the_next_scrape_gets_a_slow_count(scraper: Scraper, ping: Any, interval_s: int) -> None:  # contract: H6
-    scraper.hold(backlog, "counts")
+    scraper.hold(backlog, "count_jobs")
     assert scraper.scrape() == [1, 0, 0]
     scraper.release()
     ping.enqueue()
@@ -86,7 +86,7 @@ def test_the_next_scrape_gets_a_slow_count(scraper: Scraper, ping: Any, interval
 @any_database
 def test_a_hung_count_is_reported_and_started_again(scraper: Scraper) -> None:  # contract: H6
     scraper.scrape()
-    scraper.hold(backlog, "counts")
+    scraper.hold(backlog, "count_jobs")
     assert scraper.scrape(60) == [1, 1, 1]
     assert scraper.scrape(300) == scraper.scrape(60) == [1, 0, 0]
     assert len(scraper.held) == 2
@@ -98,14 +98,14 @@ def test_a_count_that_times_out_is_no_outage(scraper: Scraper, monkeypatch: pyte
         raise TimeoutError
 
     scraper.scrape()
-    monkeypatch.setattr(backlog, "counts", time_out)
+    monkeypatch.setattr(backlog, "count_jobs", time_out)
     assert scraper.scrape(60) == [1, 0, 0]
 
 
 @any_database
 def test_a_database_that_hangs_is_down_until_it_answers(scraper: Scraper) -> None:  # contract: H6
     scraper.scrape()
-    scraper.hold(backlog, "counts")
+    scraper.hold(backlog, "count_jobs")
     scraper.hold(workers, "list_")
     assert scraper.scrape(60) == [1, 1, 1]
     assert scraper.scrape(15) == scraper.scrape(60) == [0, 0, 0]

@@ -26,7 +26,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import audit, limits
-from rowlock.store.admin.counts import survey
+from rowlock.store.admin.counts import survey_jobs
 from rowlock.testing import TestApp
 from rowlock.web import id_list, status_cache
 from support.cli import Result, commands
@@ -92,7 +92,7 @@ def paused(app: App) -> list[str]:
 def declare_limit(app: App, *names: str) -> None:
     app.limit("partner", concurrency=5)
     for name in names:
-        app.databases[name].run(limits.declare, app._declared_limits.values())
+        app.databases[name].run(limits.declare_limits, app._declared_limits.values())
 
 
 def type_in(monkeypatch: pytest.MonkeyPatch, answer: str) -> None:
@@ -455,7 +455,7 @@ def test_the_survey_agrees_with_the_separate_reads(app: App, ping: Any, engine: 
     states, db = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED), app.databases["default"]
     queues, failures = survey_all(Scope([db]), app, states, failures=False)
     assert ([each for each, _ in queues], failures) == (list(app.queues.list(states=states)), [])
-    found = db.run(survey, (State.DEAD, State.BLOCKED, State.RUNNING), (State.PENDING,))
+    found = db.run(survey_jobs, (State.DEAD, State.BLOCKED, State.RUNNING), (State.PENDING,))
     assert [(each.queue, each.state) for each in found.counts] == [("a", "blocked"), ("a", "dead"), ("é", "dead")]
     assert (list(found.paused), [each.count for each in found.failures]) == (["é"], [1])
 

@@ -19,7 +19,7 @@ from rowlock.admin.schemas.sums import (
 )
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import failures as failure_store
-from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey
+from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey_jobs
 from rowlock.store.admin.records import get_many
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import in_snapshot
@@ -43,11 +43,11 @@ def survey_all(
 ) -> Sums:
     """Return the sums of the scope's schemas, with the jobs in the `counted` states, and the `failures` if wanted.
 
-    Only the newest job of each failure group is loaded. `keep` cuts the lists of each schema, as for `survey`.
+    Only the newest job of each failure group is loaded. `keep` cuts the lists of each schema, as for `survey_jobs`.
     """
 
     def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
-        schema_survey = survey(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
+        schema_survey = survey_jobs(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
         queues = queues_from_survey(db, app, schema_survey)
         return queues + table_queues(conn, db, app, tuple(State)), schema_survey.failures
 
@@ -62,5 +62,7 @@ def survey_all(
     queues = sum_queues({name: queues for name, (queues, _) in by_schema.items()})
     keys = [(group[0][0], group[0][1].latest_id) for group in groups]
     if any(key not in records for key in keys):  # a job was deleted just now, so use a snapshot
-        return Sums(queues, sum_failures(scope.read(in_snapshot(failure_store.failures), retrying=True, keep=MAX_ROWS)))
+        return Sums(
+            queues, sum_failures(scope.read(in_snapshot(failure_store.failure_groups), retrying=True, keep=MAX_ROWS))
+        )
     return Sums(queues, shared_failures(groups, [records[key] for key in keys]))

@@ -24,7 +24,7 @@ GRACE = timedelta(minutes=1)
 """How long after its last job a batch may still be open, before that is reported."""
 
 
-def problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
+def batch_problems(conn: Connection, db: SqlContext) -> Iterator[Problem]:
     """Report the batches with a callback that wait for a blocked job, or that no worker ends."""
     oldest = f"""
 SELECT id, job, waits_for_id, created_at FROM rowlock_batch {db.dialect.force_index("rowlock_batch_ended_at")}

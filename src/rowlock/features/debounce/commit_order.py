@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
 from rowlock.store.driver.connection_events import listen
-from rowlock.store.qualify import qualifying
+from rowlock.store.qualify import qualifying_tables
 from rowlock.store.sql_context import SqlContext
 
 MAX_MARKERS = 10_000
@@ -56,7 +56,7 @@ def _append(conn: Connection, db: SqlContext, rows: Sequence[Mapping[str, Any]])
     # Without their markers, the calls keep the order of their enqueues.
     conn.exec_driver_sql("SAVEPOINT rowlock_markers")
     try:
-        with qualifying(conn, db):
+        with qualifying_tables(conn, db):
             sql.append(conn, rows)
     except DBAPIError as error:
         if error.connection_invalidated or db.dialect.errors.is_conflict(error):

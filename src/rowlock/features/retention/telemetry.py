@@ -11,12 +11,12 @@ from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
 from rowlock.model.helpers.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.telemetry import TELEMETRY, holder
+from rowlock.store.connections.telemetry import TELEMETRY, telemetry_holder
 
 
 def leftover_row_warnings(conn: Connection, db: Database, database_names: Iterable[str]) -> list[str]:
     """Return a warning for each table that moved to the telemetry database but still has rows in `db`."""
-    if holder(database_names, db.name) == db.name:
+    if telemetry_holder(database_names, db.name) == db.name:
         return []
     warnings: list[str] = []
     for name, lifecycle in own_tables(db.features).items():

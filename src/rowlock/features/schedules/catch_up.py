@@ -24,7 +24,7 @@ class Plan(NamedTuple):
     missed: int
 
 
-def plan(schedule: Schedule, cursor: datetime, now: datetime, limit: int = MAX_RUNS) -> Plan:
+def plan_runs(schedule: Schedule, cursor: datetime, now: datetime, limit: int = MAX_RUNS) -> Plan:
     """Plan at most `limit` runs after `cursor` and up to `now`. The cursor never moves back."""
     after, until = schedule.narrow(cursor, now)
     if until <= after:

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import InvalidState, NotFound
 from rowlock.features.schedules import heartbeats, sql
 from rowlock.features.schedules.calls import encode_call
-from rowlock.features.schedules.catch_up import plan, with_backlog
+from rowlock.features.schedules.catch_up import plan_runs, with_backlog
 from rowlock.features.schedules.declarations import ScheduleDefinition
 from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_of
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
@@ -48,7 +48,7 @@ def _fill(conn: Connection, db: Database, definition: ScheduleDefinition, start:
 
 def _due(schedule: Schedule, row: ScheduleRow, until: datetime) -> Sequence[datetime]:
     """Return the runs that a row owes up to a time."""
-    return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, until, MAX_BACKLOG)).times[
+    return with_backlog(schedule, row.backlog_times, plan_runs(schedule, row.cursor_at, until, MAX_BACKLOG)).times[
         :MAX_BACKLOG
     ]
 

@@ -13,7 +13,7 @@ _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = FIELDS
 _ORDINALS = {1: "first", 2: "second", 3: "third", 4: "fourth", 5: "fifth", LAST: "last"}
 
 
-def describe(parsed: Parsed, zone: str) -> str:
+def describe_cron(parsed: Parsed, zone: str) -> str:
     """Return an English description of parsed cron fields and their time zone."""
     minutes, hours, days, months, weekdays = (sorted(values) for values in parsed.fields)
     parts = [_times(minutes, hours), _days(days, weekdays, parsed)]

@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, DatabaseBusy, RowlockError
 from rowlock.features.schedules import changes, heartbeats, sql
-from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
+from rowlock.features.schedules.catch_up import Plan, plan_runs, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
 from rowlock.features.schedules.sql import Advance, Position, ScheduleRow, SuspendReason
@@ -260,16 +260,16 @@ def _cached_plan(
     schedule: Schedule, row: ScheduleRow, now: datetime, plans: dict[tuple[str, datetime | None], Plan]
 ) -> Plan:
     if row.backlog:
-        return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, now))
+        return with_backlog(schedule, row.backlog_times, plan_runs(schedule, row.cursor_at, now))
     if row.declared or row.next_at is None or not row.cursor_at < row.next_at <= now:
-        return plan(schedule, row.cursor_at, now)
+        return plan_runs(schedule, row.cursor_at, now)
     # No run lies between the cursor and `next_at`, so rows with different cursors can share a plan.
     key = (row.timing, row.next_at)
     if key not in plans:
-        plans[key] = plan(schedule, row.cursor_at, now)
+        plans[key] = plan_runs(schedule, row.cursor_at, now)
     shared = plans[key]
     # The shared plan can start too early if time zone rules have changed since `next_at` was computed.
-    return shared if not shared.times or shared.times[0] > row.cursor_at else plan(schedule, row.cursor_at, now)
+    return shared if not shared.times or shared.times[0] > row.cursor_at else plan_runs(schedule, row.cursor_at, now)
 
 
 def _without_overlap(conn: Connection, db: Database, due: Sequence[_Due], skipped: dict[str, int]) -> list[_Due]:

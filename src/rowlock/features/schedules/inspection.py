@@ -20,9 +20,9 @@ from rowlock.features.schedules.resolver import (
     NAME_TAKEN_ADVICE,
     NOT_IMPORTED,
     Resolver,
+    describe_problem,
     is_changed,
     is_name_taken,
-    reason,
     rows_of,
 )
 from rowlock.features.schedules.schedule import Schedule, decode_schedule
@@ -255,9 +255,9 @@ def _state(
     if resolved is SuspendReason.UNDECLARED:
         return ScheduleState.GONE, NOT_IMPORTED
     if isinstance(resolved, SuspendReason):
-        return ScheduleState.BROKEN, reason(resolved, row.job)
+        return ScheduleState.BROKEN, describe_problem(resolved, row.job)
     if own is None and row.problem:  # a worker has suspended it
-        return ScheduleState.BROKEN, reason(row.problem, row.job)
+        return ScheduleState.BROKEN, describe_problem(row.problem, row.job)
     if any(each.paused_at for each in rows):
         return ScheduleState.PAUSED, None
     return ScheduleState.OK, None
@@ -336,7 +336,7 @@ def _broken(conn: Connection, db: Database, resolver: Resolver, now: datetime) -
         if is_served_elsewhere and now - (row.next_at or now) <= OVERDUE:
             continue
         count = sql.count(conn, suspended_for, version)
-        summary = f"can't run, because {reason(fault, row.job)}"
+        summary = f"can't run, because {describe_problem(fault, row.job)}"
         yield _problem(db, ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}.")
 
 

@@ -40,7 +40,7 @@ SELECT m.job_id FROM rowlock_job j JOIN rowlock_step s ON s.job_id = j.id
 """The query for the jobs that run an outstanding compensation."""
 
 
-def protected(conn: Connection, db: SqlContext) -> list[int]:
+def protected_jobs(conn: Connection, db: SqlContext) -> list[int]:
     """Return the jobs that some change skips, unless it is forced."""
     skipped = f"{IS_SAGA} AND (state IN ('dead', 'blocked') OR compensation = '{Compensation.RUNNING}')"
     return list(conn.scalars(text(f"SELECT id FROM rowlock_job WHERE {skipped} UNION {COMPENSATION_JOBS}")))

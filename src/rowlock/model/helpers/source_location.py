@@ -21,7 +21,7 @@ class Site(NamedTuple):
         return f"{self.file}:{self.line}"
 
 
-def caller() -> FrameType:
+def caller_frame() -> FrameType:
     """Return the stack frame of the caller's caller."""
     return sys._getframe(2)  # noqa: SLF001  # inspect.currentframe() may return None
 

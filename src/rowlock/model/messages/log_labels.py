@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 
-def noun(is_row: bool) -> str:
+def record_noun(is_row: bool) -> str:
     """Return what a record is called. A queue table's row isn't one of `rowlock jobs`."""
     return "row" if is_row else "job"
 
 
 def job_label(id: object, job: str | None, database: str | None, is_row: bool = False) -> str:
     """Return a job's label for log messages. It names a non-default database, because ids repeat across databases."""
-    return f"{noun(is_row)} {id} ({job!r})" + ("" if database in (None, "default") else f" in {database}")
+    return f"{record_noun(is_row)} {id} ({job!r})" + ("" if database in (None, "default") else f" in {database}")
 
 
 def job_fields(

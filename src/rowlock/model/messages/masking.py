@@ -13,7 +13,7 @@ _OPTION_NAME = re.compile(r"[?&;\s]([^?&;\s=]*)=")
 _SECRET_NAME = re.compile(r"pass|pwd|secret|token|key|cred|dsn|conninfo", re.IGNORECASE)
 
 
-def masked(url: str) -> str:
+def masked_url(url: str) -> str:
     """Return the URL without its password and its secret options. A string that isn't a URL is hidden altogether."""
     return mask_urls(url) if re.match(r"\s*[\w+.:-]+://", url) else "***"
 

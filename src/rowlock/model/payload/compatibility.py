@@ -18,7 +18,7 @@ _TYPES_OF_KIND = {
 }
 
 
-def fits(stored: Any, wanted: Any) -> bool:
+def schema_fits(stored: Any, wanted: Any) -> bool:
     """Return whether payloads of the `stored` schema can be decoded with the `wanted` schema.
 
     `wanted` must be built with `MARK_DEFAULTS`. An untyped value matches nearly every type here, and is only validated

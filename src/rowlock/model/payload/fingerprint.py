@@ -35,7 +35,7 @@ OMITTED, PASSED, VAR_ARGS, VAR_KWARGS = "01ak"
 """The marks of an optional parameter. The last two mean that values went to `*args` or `**kwargs`."""
 
 
-def canonical(schema: Schema) -> str:
+def canonical_json(schema: Schema) -> str:
     """Serialize a schema as canonical JSON, which is independent of field order and Python version."""
     return json.dumps(schema, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False)
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.compatibility import is_plain_json, json_types
 from rowlock.model.payload.containers import refuse_forbidden
-from rowlock.model.payload.fingerprint import canonical
+from rowlock.model.payload.fingerprint import canonical_json
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
 
@@ -37,7 +37,7 @@ def union_shape(members: Sequence[Member], place: FieldPath) -> Shape:
             "union",
             lambda value: _first_match(members, value, lambda member, each: member.shape.encode(each), wanted),
             lambda raw: _first_match(members, raw, lambda member, each: member.shape.decode(each), wanted),
-            lambda outer: ["union", sorted((member.shape.schema(outer) for member in members), key=canonical)],
+            lambda outer: ["union", sorted((member.shape.schema(outer) for member in members), key=canonical_json)],
         )
     by_name = {member.name: member.shape for member in members}
     if len(by_name) < len(members):

@@ -40,7 +40,7 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
     return (yield from atomically(db, write))
 
 
-def paused(conn: Connection, _db: Database) -> dict[str, datetime]:
+def paused_queues(conn: Connection, _db: Database) -> dict[str, datetime]:
     """Return the paused queues, each with the time of its pause."""
     return {row.queue: row.paused_at for row in conn.execute(select(schema.pause))}
 

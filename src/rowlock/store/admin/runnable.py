@@ -63,7 +63,7 @@ class ReplayRunnable(Change):
 
     @override
     def refusal(self, row: Any) -> str | None:
-        return refusal(self._versions, row, row.error_category, row.timeout_ms)
+        return why_not_runnable(self._versions, row, row.error_category, row.timeout_ms)
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
@@ -74,7 +74,7 @@ class ReplayRunnable(Change):
         return Requeue(self.db, holders, dry_run=dry_run).run(conn, rows)
 
 
-def refusal(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:
+def why_not_runnable(versions: KnownVersions, row: Any, category: str | None, timeout_ms: int) -> str | None:
     """Return why this application can't run the job, or None if it can. `row` can also be a `JobRecord`."""
     if why := UNBLOCK.refusal(row):
         return why

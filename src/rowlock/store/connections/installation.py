@@ -18,8 +18,8 @@ from rowlock.errors import NotMigrated, WrongDatabase
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects import dialect_for
-from rowlock.store.driver_errors import address
-from rowlock.store.qualify import qualifying
+from rowlock.store.driver_errors import address_text
+from rowlock.store.qualify import qualifying_tables
 
 SEEN = "rowlock_installation"
 """The `Connection.info` key for the last check of each schema."""
@@ -63,7 +63,7 @@ def write_if_checked(conn: Connection, db: Database, write: Callable[[object], b
     return True
 
 
-def require(conn: Connection, db: Database) -> None:
+def require_same_database(conn: Connection, db: Database) -> None:
     """Verify that the connection points to `db`, bypassing the cache. Raises `WrongDatabase`."""
     conn.info.get(SEEN, {}).clear()
     if not _has_same_id(conn, db):
@@ -81,7 +81,7 @@ def leads_to(db: Database, engine: Engine, *, may_connect: bool = True) -> bool:
             # The application's pool may be exhausted, and an error on one of its connections could end a transaction.
             pool = engine.pool.recreate()
             stack.callback(pool.dispose)
-            with Connection(engine, pool.connect()) as conn, qualifying(conn, db):
+            with Connection(engine, pool.connect()) as conn, qualifying_tables(conn, db):
                 known[engine] = _has_same_id(conn, db)
     return known.get(engine, False)
 
@@ -131,4 +131,4 @@ def _address(url: URL, schema: str | None = None) -> str:
     """Return the database address for messages. Make SQLite paths absolute, because relative paths are ambiguous."""
     if not dialect_for(url).has_server and url.database and not url.database.startswith((":", "file:")):
         url = url.set(database=str(Path(url.database).absolute()))
-    return address(url, schema)
+    return address_text(url, schema)

@@ -38,11 +38,11 @@ class SchemaChange(ABC):
 
     @abstractmethod
     def statements(self, conn: Connection, db: SqlContext, existing: set[str], /) -> list[str]:
-        """Return the SQL that is left to run. Update `existing`, the table's `parts`, as if that SQL had run."""
+        """Return the SQL that is left to run. Update `existing`, from `table_parts`, as if that SQL had run."""
 
     def run(self, conn: Connection, db: SqlContext, _position: int, /) -> int | None:
         """Run the step, or its next chunk, from a position (initially 0). Return the next position, or None if done."""
-        for statement in self.statements(conn, db, parts(conn, db, self.table)):
+        for statement in self.statements(conn, db, table_parts(conn, db, self.table)):
             conn.exec_driver_sql(statement)
         return None
 
@@ -93,13 +93,13 @@ class Migration:
         if not self.steps:
             return meta.DONE
         table = self.steps[0].table
-        before = parts(conn, db, table)
+        before = table_parts(conn, db, table)
         meta.write(conn, db, self.key, meta.BEGUN)
         try:
             return self._advance(conn, db, meta.BEGUN)
         except Exception:
             with suppress(DBAPIError):  # in doubt, the mark stays
-                if not conn.invalidated and parts(conn, db, table) == before:
+                if not conn.invalidated and table_parts(conn, db, table) == before:
                     conn.exec_driver_sql(meta.unmark(self.key))
             raise
 
@@ -265,7 +265,7 @@ def _within_leases(conn: Connection, db: SqlContext, lock_wait_s: float) -> floa
     return min(lock_wait_s, safe_s)
 
 
-def parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
+def table_parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
     """Return the names of a table and of its columns, indexes and constraints, or nothing if it doesn't exist."""
     if not db.dialect.catalog.has_table(conn, db, table):
         return set()

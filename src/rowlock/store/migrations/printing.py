@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from rowlock.store import schema
 from rowlock.store.migrations import meta, objects
-from rowlock.store.migrations.migration import Migration, parts
+from rowlock.store.migrations.migration import Migration, table_parts
 from rowlock.store.qualify import qualified
 from rowlock.store.sql_context import SqlContext
 
@@ -26,7 +26,7 @@ def upgrade(
     online = db.dialect.catalog.online_ddl
     limit_wait = online.limit_lock_wait(lock_wait_s)
     tables = {*schema.metadata.tables, *(step.table for each in pending for step in each.steps)}
-    existing = {table: parts(conn, db, table) for table in tables}
+    existing = {table: table_parts(conn, db, table) for table in tables}
     statements = list(_new_tables(conn, db, existing)) if pending else []
     for each in pending:
         statements += _migration(conn, db, each, existing, limit_wait)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
-from rowlock.features.batches.problems import problems
+from rowlock.features.batches.problems import batch_problems
 from rowlock.store.sql_context import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.jobs import job_rows
@@ -15,7 +15,7 @@ from rowlock.web.pages.parameters import PAGE_SIZE, parse_whole_number
 def batches(page: PageContext) -> Response:
     """List the batches, the newest first."""
     statuses = page.db.run(batch_store.newest, parse_whole_number(page.param("after")), PAGE_SIZE + 1)
-    stuck = page.db.run(lambda conn, db: list(problems(conn, db)))
+    stuck = page.db.run(lambda conn, db: list(batch_problems(conn, db)))
     return page.render(
         "batches.html",
         problems=stuck,

@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from rowlock.model.admin.job_filter import checked_values
 from rowlock.store.admin.counts import MAX_ROWS
-from rowlock.store.history import MINUTE, QUARTER, ROLLUP, Period, history, totals
+from rowlock.store.history import MINUTE, QUARTER, ROLLUP, Period, read_history, read_totals
 from rowlock.web.chart import all_charts
 from rowlock.web.page import PageContext
 from rowlock.worker.feature import consumed_tables
@@ -28,14 +28,14 @@ def charts(page: PageContext) -> Response:
     queue = filter_values.get("queue")
     period = page.param("period")
     if not period:  # a nightly job has nothing to show for the last hour
-        period = "1h" if page.db.run(totals, PERIODS["1h"][1], queue, job, limit=1) else "24h"
+        period = "1h" if page.db.run(read_totals, PERIODS["1h"][1], queue, job, limit=1) else "24h"
     if period not in PERIODS:
         raise HTTPException(400, f"The period must be one of {', '.join(PERIODS)}.")
     _, buckets = PERIODS[period]
-    rows = page.db.run(totals, buckets, queue, job, bins=True, limit=MAX_ROWS + 1)
+    rows = page.db.run(read_totals, buckets, queue, job, bins=True, limit=MAX_ROWS + 1)
     return page.render(
         "charts.html",
-        charts=all_charts(page.db.run(history, buckets, queue, job, bins=True)),
+        charts=all_charts(page.db.run(read_history, buckets, queue, job, bins=True)),
         rows=sorted(rows, key=lambda row: (-row.failed, -row.succeeded))[:MAX_ROWS],
         is_cut=len(rows) > MAX_ROWS,
         job=job,

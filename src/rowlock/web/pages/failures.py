@@ -11,7 +11,7 @@ from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.counts import OTHERS
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext
-from rowlock.web.pages.truncation import cut
+from rowlock.web.pages.truncation import cut_rows
 from rowlock.web.redaction import visible_failure
 
 
@@ -33,4 +33,4 @@ def failures(page: PageContext) -> Response:
 def _groups_to_show(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:
     """Return the latest and the largest groups, and the total number of jobs. `groups` must be sorted latest first."""
     named = [each for each in groups if each.job != OTHERS]
-    return cut(named, lambda _: 0, lambda each: each.compensated - each.count), sum(each.count for each in groups)
+    return cut_rows(named, lambda _: 0, lambda each: each.compensated - each.count), sum(each.count for each in groups)

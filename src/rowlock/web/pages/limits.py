@@ -19,14 +19,14 @@ from rowlock.web.page import PageContext
 from rowlock.web.pages.causes import find_causes
 from rowlock.web.pages.confirmation import ask_for_schemas, confirmed_schemas, failure_notice, schemas_phrase
 from rowlock.web.pages.parameters import parse_whole_number
-from rowlock.web.pages.truncation import cut
+from rowlock.web.pages.truncation import cut_rows
 
 
 def limits(page: PageContext) -> Response:
     """List the limits, below those that hold jobs back."""
     per = {name: limit.per.text for name, limit in page.views.app._declared_limits.items() if limit.per}
     all_limits = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
-    shown = cut(all_limits, lambda row: (not row[0].is_set, -row[0].running))
+    shown = cut_rows(all_limits, lambda row: (not row[0].is_set, -row[0].running))
     return page.render(
         "limits.html", limits=shown, total=len(all_limits), per=per, problems=find_causes(page, _find_problems)
     )

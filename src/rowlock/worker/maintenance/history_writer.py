@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from rowlock.store.connections.database import Database
-from rowlock.store.history import Counters, add
+from rowlock.store.history import Counters, add_counters
 from rowlock.store.lease_clock import monotonic
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.metrics import Series, Tally
@@ -33,7 +33,7 @@ class HistoryWriter(Service):
         since, self._written_at = self._written_at, monotonic()
         if new := {names: now[names].minus(old) for names in now if now[names] != (old := before.get(names, _NONE))}:
             # Add them to the minute in which most of them happened, which is the one at the middle of the pause.
-            await self.query(self.db.arun(add, new, age=timedelta(seconds=(self._written_at - since) / 2)))
+            await self.query(self.db.arun(add_counters, new, age=timedelta(seconds=(self._written_at - since) / 2)))
         return PAUSE_S
 
 

@@ -10,7 +10,7 @@ from rowlock.worker.monitoring.metrics import Metric, gauge, metric
 from rowlock.worker.worker import Worker
 
 
-def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
+def worker_gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
     """Return gauges for slots, running attempts and unwritten settlements, and the background loops' metrics."""
     slots = Counter[str]()
     running = Counter[str]()

@@ -66,10 +66,10 @@ def lease_of(job: Job[Any, Any], settings: Settings, db: Database) -> timedelta:
         default = timedelta(milliseconds=settings.job.lease_ms)
         longest_run = job.timeout if job._definition.time_limit is None else job._definition.time_limit
         return max(default, longest_run + LEASE_MARGIN) if db.writes_alone else default
-    return covering(job, given) if must_cover_timeout(job, settings, db) else given
+    return covering_lease(job, given) if must_cover_timeout(job, settings, db) else given
 
 
-def covering(served: DeclaredHandler, given: timedelta) -> timedelta:
+def covering_lease(served: DeclaredHandler, given: timedelta) -> timedelta:
     """Return a given lease that must cover the timeout. Only the test kit starts with one that is too short."""
     return given if given > served.timeout else served.timeout + LEASE_MARGIN
 
@@ -78,7 +78,7 @@ def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database
     """Return why the given lease is too short on this database, or None."""
     if given is None or not (served.transactional or strict) or not outlives_lease(served.timeout, given, db):
         return None
-    if db.clock.bound is not None:  # in the test kit, `covering` extends the lease instead
+    if db.clock.bound is not None:  # in the test kit, `covering_lease` extends the lease instead
         return None
     return (
         f"{served._definition.where}: its lease of {given.total_seconds():g} s doesn't cover its timeout of "

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.connections.database import Database as Store
-from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.jobs.claim import claim, peek_queue
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.rescue import fail_exhausted
 from rowlock.store.protocols import ClaimRequest
@@ -491,7 +491,7 @@ def test_polling_takes_no_write_lock(frozen_table: JobTable, database: Database)
 
 
 async def in_writer_thread(table: JobTable) -> bool:
-    return (await table.db.aread(peek, table.scope())).due
+    return (await table.db.aread(peek_queue, table.scope())).due
 
 
 @pytest.mark.databases("sqlite", reason="C7: only SQLite locks the whole database")

@@ -17,7 +17,7 @@ from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.model.attempts.suspects import Suspicion
 from rowlock.store import failed_attempts, schema
 from rowlock.store.jobs.cancel_requests import apply_cancels
-from rowlock.store.jobs.renew import reclaim, renew, renew_one, renew_quickly, verify_leases
+from rowlock.store.jobs.renew import reclaim_job, renew, renew_one, renew_quickly, verify_leases
 from rowlock.store.jobs.rescue import end_leases, rescue
 from rowlock.store.jobs.settle import note_outcomes, settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
@@ -305,7 +305,7 @@ def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(frozen_table: 
         answer = frozen_table.db.run(renew, [held, *free, lost])
         assert (answer.renewed, answer.lost, answer.busy) == ({lease.id for lease in free}, {lost.id}, {held.id})
         assert frozen_table.db.run(verify_leases, [held[:2]]) == set()
-        assert frozen_table.db.run(reclaim, Mock(id=held.id), "tester:1") is None
+        assert frozen_table.db.run(reclaim_job, Mock(id=held.id), "tester:1") is None
         operator.rollback()
     assert {row.lease_expires_at for row in frozen_table.rows([lease.id for lease in free])} == {
         now + timedelta(milliseconds=LEASE_MS)

@@ -43,7 +43,7 @@ from rowlock.model.attempts.settlement import (
     Raised,
     Returned,
     TimedOut,
-    decide,
+    decide_settlement,
 )
 from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.store import schema
@@ -61,7 +61,7 @@ from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.jobs.own_cancels import separate_caller
-from rowlock.store.jobs.renew import reclaim, renew, renew_one, valid_leases
+from rowlock.store.jobs.renew import reclaim_job, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
 from rowlock.store.types import ClaimScope, JobVersion, LeaseRef, VersionSet
@@ -278,7 +278,7 @@ class Machine(RuleBasedStateMachine):
         tokens = [holders[n - 1].token if crossed else holder.token for n, holder in enumerate(holders)]
         said = [(h.id, token, kind, wait) for h, token, (_, kind, wait) in zip(holders, tokens, ends, strict=False)]
         settlements = [
-            decide(
+            decide_settlement(
                 end_of(kind, wait, self),
                 id=id_,
                 token=token,
@@ -603,7 +603,7 @@ def reclaim_all(machine: Machine) -> None:
     machine.rescue()
     for id_ in machine.model.records:
         record = Mock(id=id_, token="late", attempt=1, lease_ms=1_000)
-        assert machine.db.run(reclaim, record, "tester:1") == machine.model.reclaim(id_, "late", 1, 1_000)
+        assert machine.db.run(reclaim_job, record, "tester:1") == machine.model.reclaim(id_, "late", 1, 1_000)
 
 
 def test_every_transition_matches_the_model_on_every_row(

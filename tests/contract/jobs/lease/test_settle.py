@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.backoff import Backoff
-from rowlock.model.attempts.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide
+from rowlock.model.attempts.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide_settlement
 from rowlock.store import schema
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
@@ -112,7 +112,9 @@ def test_a_requeued_job_is_as_it_was_before_the_claim(frozen_table: JobTable) ->
     before = frozen_table.row(id_)
     [record] = frozen_table.claim()
     frozen_table.clock.move(seconds=1)
-    back = decide(Interrupted(), id=id_, token=record.token, attempt=3, max_attempts=5, backoff=Backoff(1, 1))
+    back = decide_settlement(
+        Interrupted(), id=id_, token=record.token, attempt=3, max_attempts=5, backoff=Backoff(1, 1)
+    )
     assert frozen_table.db.run(settle, [back]) == [SETTLED]
     row = frozen_table.row(id_)
     same = [name for name in row._fields if name not in ("token", "claimed_by", "claimed_at")]
@@ -176,7 +178,7 @@ def test_no_error_text_can_fail_a_settlement(frozen_table: JobTable) -> None:
     errors = [Nasty("secret"), SafeError("a\0b\ud800c"), SafeError("é" * 600), Dead("\U0001f600" * 600), Dead("\0")]
     leases = frozen_table.running(len(errors))
     batch = [
-        decide(Raised(error), id=h.id, token=h.token, attempt=1, max_attempts=5, backoff=Backoff(1, 1))
+        decide_settlement(Raised(error), id=h.id, token=h.token, attempt=1, max_attempts=5, backoff=Backoff(1, 1))
         for error, h in zip(errors, leases, strict=True)
     ]
     assert frozen_table.db.run(settle, batch) == [SETTLED] * len(errors)

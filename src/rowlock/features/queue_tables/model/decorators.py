@@ -9,7 +9,7 @@ from typing import Any, TypeAlias, TypeVar
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.attempts.context import Context
 from rowlock.model.attempts.outcomes import Outcome
-from rowlock.model.helpers.source_location import caller
+from rowlock.model.helpers.source_location import caller_frame
 
 _One: TypeAlias = Outcome | None
 _Each: TypeAlias = _One | Sequence[_One]
@@ -41,7 +41,7 @@ class Subscriber:
 
     def __call__(self, handler: Handler, /) -> Subscription[Handler]:
         """Subscribe `handler`."""
-        return self._subscribe(caller(), handler)
+        return self._subscribe(caller_frame(), handler)
 
 
 class BatchSubscriber:
@@ -52,4 +52,4 @@ class BatchSubscriber:
 
     def __call__(self, handler: BatchHandler, /) -> Subscription[BatchHandler]:
         """Subscribe `handler`."""
-        return self._subscribe(caller(), handler)
+        return self._subscribe(caller_frame(), handler)

@@ -5,7 +5,14 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from rowlock.model.attempts.backoff import Backoff
-from rowlock.model.attempts.settlement import AttemptOutcome, Blocked, ErrorCategory, Settlement, State, decide
+from rowlock.model.attempts.settlement import (
+    AttemptOutcome,
+    Blocked,
+    ErrorCategory,
+    Settlement,
+    State,
+    decide_settlement,
+)
 from rowlock.model.helpers.durations import whole_ms
 
 
@@ -31,7 +38,7 @@ def decide_row(
             return Settlement(id, token, State.DEAD, "blocked", category=end.category)
         delay_ms = whole_ms(backoff.cap)
         return Settlement(id, token, State.PENDING, "blocked", delay_ms=delay_ms, category=end.category)
-    settlement = decide(
+    settlement = decide_settlement(
         end, id=id, token=token, attempt=attempt, max_attempts=max_attempts, backoff=backoff, jitter=jitter
     )
     if settlement.state is not State.DEAD or gives_up:

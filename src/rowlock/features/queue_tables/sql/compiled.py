@@ -42,7 +42,7 @@ class Statements:
         return self._cache[key]
 
 
-def literal(number: int) -> sa.ColumnElement[int]:
+def number_literal(number: int) -> sa.ColumnElement[int]:
     """Return a number as SQL text. With a parameter as LIMIT, the database would plan each claim again."""
     return sa.literal_column(str(int(number)), sa.Integer())
 

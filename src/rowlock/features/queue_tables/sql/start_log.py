@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection, CursorResult
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.attempts.settlement import Settlement, State
-from rowlock.model.attempts.suspects import Suspicion, suspicion
+from rowlock.model.attempts.suspects import Suspicion, suspicion_after
 from rowlock.store.dialects.base import digest
 from rowlock.store.sql_context import SqlContext
 
@@ -68,7 +68,7 @@ def suspicions(
         return dict.fromkeys(attempts, Suspicion.NONE)
     ended = counts(conn, db, source, [id_ for id_, attempt in attempts.items() if attempt > 1])
     return {
-        id_: suspicion(max(0, attempt - 1 - ended.get(id_, 0)), last_attempt=attempt >= max_attempts)
+        id_: suspicion_after(max(0, attempt - 1 - ended.get(id_, 0)), last_attempt=attempt >= max_attempts)
         for id_, attempt in attempts.items()
     }
 

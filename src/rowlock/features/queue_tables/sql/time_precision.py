@@ -29,7 +29,7 @@ def now_for(db: SqlContext, column: Column[Any]) -> ColumnElement[Any]:
     return db.dialect.time_columns.moment(column, db.clock.host_now())
 
 
-def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
+def has_passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
     """Return the condition that the column's time has passed."""
     return db.dialect.time_columns.passed(column, now_for(db, column))
 

@@ -41,7 +41,7 @@ class Report(NamedTuple):
         return Report(is_ready, is_hung, health, {name: MetricFamily(*family) for name, family in metrics.items()})
 
 
-def routes(
+def endpoint_routes(
     read: Callable[[bool], tuple[Mapping[str, Report], Families]],
 ) -> dict[str, Callable[[], Answer]]:
     """Return the endpoint's handlers by path. `read` returns the reports, and the counters of exited processes.

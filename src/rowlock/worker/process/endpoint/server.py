@@ -48,7 +48,9 @@ def as_json(is_healthy: bool, value: object) -> Answer:
     return Answer(is_healthy, json.dumps(value, indent=2) + "\n")
 
 
-def listen(section: str, host: str, port: int, *, set_where: str = "in the settings", **options: Any) -> socket.socket:
+def listening_socket(
+    section: str, host: str, port: int, *, set_where: str = "in the settings", **options: Any
+) -> socket.socket:
     """Return a socket that listens where this section of the settings says. Raises `StartRefused`."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, **options)
@@ -70,7 +72,7 @@ class Endpoint:
 
     def __init__(self, host: str, port: int, answers: Mapping[str, Callable[[], Answer]]) -> None:
         dualstack = host == "::" and socket.has_dualstack_ipv6()
-        self._socket = listen("health", host, port, dualstack_ipv6=dualstack)
+        self._socket = listening_socket("health", host, port, dualstack_ipv6=dualstack)
         self.address = address_of(self._socket)
         self._socket.setblocking(False)
         self._is_local = ip_address(self._socket.getsockname()[0]).is_loopback
