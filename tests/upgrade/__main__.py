@@ -53,7 +53,10 @@ def dump(dialect: str) -> str:
         with TestApp(program.app, engine=engine, now=program.STORED_AT, allow_failures=True) as t:
             program.leave_work(t)
             with engine.connect() as conn:
-                statements = [*migrations.statements(t._test_databases["default"]).values(), *inserts(conn, dialect)]
+                statements = [
+                    *migrations.objects.statements(t._test_databases["default"]).values(),
+                    *inserts(conn, dialect),
+                ]
     return "\n".join(f"{statement};\n" for statement in statements)
 
 

@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 
 from rowlock.errors import KitError
 from rowlock.store.dialects.catalog import CatalogHooks
-from rowlock.store.driver.connection_events import listen
+from rowlock.store.driver import connection_events
 
 _LEADING_COMMENTS = r"(?:\s|/\*.*?\*/|(?:--|\#)[^\n]*)*+"
 
@@ -35,6 +35,6 @@ def refuse_commits(conn: Connection, catalog: CatalogHooks, reason: str) -> Call
 
     catalog.make_commit_fail(conn, message)  # SQLAlchemy's events don't see a commit on the driver's connection
     listeners = ExitStack()
-    listeners.callback(listen(conn, "commit", refuse_commit))
-    listeners.callback(listen(conn, "before_cursor_execute", check_statement))
+    listeners.callback(connection_events.listen(conn, "commit", refuse_commit))
+    listeners.callback(connection_events.listen(conn, "before_cursor_execute", check_statement))
     return listeners.close

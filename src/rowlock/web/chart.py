@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rowlock.model.helpers.durations import humanize
 from rowlock.store.history import MINUTE, Counters, sum_counters
-from rowlock.web.formatting import duration
+from rowlock.web import formatting
 
 MIN_HEIGHT_PERCENT = 3.0
 """The minimum height of a bar in percent, so that one attempt is visible beside thousands."""
@@ -70,7 +70,8 @@ def _time_bar(percentile: Callable[[int], timedelta | None]) -> Bar:
     if median is None or p95 is None:
         return Bar("", 0, 0)
     normal = max(median, timedelta.resolution).total_seconds()  # a time of zero gets a bar, too
-    return Bar(f"median {duration(median)}, p95 {duration(p95)}", normal, 0, (p95 - median).total_seconds())
+    summary = f"median {formatting.duration(median)}, p95 {formatting.duration(p95)}"
+    return Bar(summary, normal, 0, (p95 - median).total_seconds())
 
 
 def _build_chart(title: str, history: History, measure: Callable[[Counters], Bar], *, is_time: bool = False) -> Chart:
@@ -88,7 +89,9 @@ def _build_chart(title: str, history: History, measure: Callable[[Counters], Bar
         tail = max(bar.height / axis_max * 100 - normal - failed, 0.0) if bar.tail else 0.0
         bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed, tail))
     caption = f"peak {'minute' if width == MINUTE else humanize(width)}: {tallest.label}" if tallest.height else "none"
-    ticks = [duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (axis_max, tick)]
+    ticks = [
+        formatting.duration(timedelta(seconds=value)) if is_time else f"{value:,.0f}" for value in (axis_max, tick)
+    ]
     return Chart(title, bars, caption, len(bars) * width, sum_counters(history.values()), [*ticks, "0"])
 
 

@@ -32,7 +32,7 @@ def test_every_change_of_the_tables_is_a_migration(kind: str) -> None:
         stored = (version / f"{kind}.sql").read_text(encoding="utf-8")
         if all(f"'{each.key}'" in stored for each in migrations.MIGRATIONS):
             ddl = {statement for statement in stored.split(";\n\n") if not statement.startswith("INSERT")}
-            assert set(migrations.statements(db).values()) == ddl, ADVICE
+            assert set(migrations.objects.statements(db).values()) == ddl, ADVICE
 
 
 @pytest.mark.sql

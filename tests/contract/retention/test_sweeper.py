@@ -300,8 +300,8 @@ def test_a_worker_sweeps_and_reports_the_sweep(
 ) -> None:
     # contract: N3, N8, H1
     monkeypatch.setattr(sweeper, "FIRST_PAUSE_S", 0.01)
-    whole, failures = sweeper.peek, [OperationalError("x", {}, Exception("gone")), TimeoutError(), OSError()] * 2
-    monkeypatch.setattr(sweeper, "peek", lambda *args: whole(*args) if not failures else raises(failures.pop()))
+    whole, failures = sweep_lease.peek, [OperationalError("x", {}, Exception("gone")), TimeoutError(), OSError()] * 2
+    monkeypatch.setattr(sweep_lease, "peek", lambda *args: whole(*args) if not failures else raises(failures.pop()))
     backlog(engine, 700)
     with caplog.at_level(logging.INFO, "rowlock"), app.worker_thread():
         wait_until(lambda: count(engine, schema.job) == 0, 20, lambda: "the backlog to go")

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.db import migrations, models
 
-from rowlock.django.tables import install
+from rowlock.django import tables
 
 
 class Migration(migrations.Migration):
@@ -25,5 +25,5 @@ class Migration(migrations.Migration):
                 "permissions": (("view_payload", "Can view arguments, results and error texts"),),
             },
         ),
-        migrations.RunPython(install, migrations.RunPython.noop, hints={"model_name": "job"}),
+        migrations.RunPython(tables.install, migrations.RunPython.noop, hints={"model_name": "job"}),
     )

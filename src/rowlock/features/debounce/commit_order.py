@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.call import CallStatus
-from rowlock.store.driver.connection_events import listen
+from rowlock.store.driver import connection_events
 from rowlock.store.qualify import qualifying_tables
 from rowlock.store.sql_context import SqlContext
 
@@ -30,8 +30,8 @@ def mark_at_commit(conn: Connection, db: SqlContext, calls: Sequence[Mapping[str
     """Append a marker for each of these rows just before SQLAlchemy commits the connection's transaction."""
     if conn not in _markers:
         _markers[conn] = {}
-        listen(conn, "commit", _before_commit)
-        listen(conn, "rollback", _forget)
+        connection_events.listen(conn, "commit", _before_commit)
+        connection_events.listen(conn, "rollback", _forget)
     marker = {"status": CallStatus.COMMIT.value, "request": None, "job_id": None}
     _markers[conn].setdefault(db, deque(maxlen=MAX_MARKERS)).extend({**call, **marker} for call in calls)
 

@@ -25,7 +25,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.connections.green_threads import patched_by
-from rowlock.store.driver.sockets import shut
+from rowlock.store.driver import sockets
 
 CONNECT_TIMEOUT_S = 20.0
 """The max time that a caller waits for a connection. The application's engine may have no timeout."""
@@ -109,7 +109,7 @@ class _DriverThread(threading.Thread):
     def abort(self) -> None:
         """Stop the thread, and shut down the socket to interrupt a blocked call."""
         if not self.stopped and self.connection is not None:
-            shut(self.engine.dialect.get_driver_connection(self.connection))
+            sockets.shut(self.engine.dialect.get_driver_connection(self.connection))
         self.stop()
 
     def stop(self) -> None:

@@ -10,7 +10,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read, read_ids
+from rowlock.features.queue_tables.sql import candidates
+from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, read_ids
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.helpers.batched import batched
 from rowlock.model.helpers.validation import short_repr
@@ -27,7 +28,9 @@ def find_unreadable(subscription: Subscription[Any], conn: Connection, db: SqlCo
             ids = read_ids(conn, queue, sa.select(queue.id).where(*queue.open).order_by(queue.id).limit(max_rows))
             unreadable += sorted(map(short_repr, queue.unreadable_ids))
             for page in batched(ids, MAX_CHECKED):
-                rows = read(conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id))
+                rows = candidates.read(
+                    conn, queue, sa.select(*queue.columns).where(by_ids(db, queue, page)).order_by(queue.id)
+                )
                 unreadable += [short_repr(row.rl_id) for row in rows if not _is_readable(conn, queue, row)]
     except DBAPIError as error:  # the diagnosis reports a table that can't be read
         if error.connection_invalidated:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, MetricFamily, sum_metrics, text
+from rowlock.worker.process.endpoint import exposition
+from rowlock.worker.process.endpoint.exposition import CONTENT_TYPE, Families, MetricFamily, sum_metrics
 from rowlock.worker.process.endpoint.server import LIVE, METRICS, READY, Answer, as_json
 
 HUNG = timedelta(minutes=5)
@@ -66,7 +67,7 @@ def endpoint_routes(
     def metrics() -> Answer:
         reports, past = read(True)
         every = sum_metrics([past, *(report.metrics for report in reports.values())])
-        return Answer(True, text(every), CONTENT_TYPE)
+        return Answer(True, exposition.text(every), CONTENT_TYPE)
 
     return {
         LIVE: health(lambda report: not report.is_hung, all),

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Metric
+from rowlock.worker.process.endpoint import exposition
 from rowlock.worker.process.endpoint.backlog import Backlog
-from rowlock.worker.process.endpoint.exposition import families
 from rowlock.worker.process.endpoint.report import Report
 from rowlock.worker.registry import served_databases
 from rowlock.worker.setup.app_view import AppView
@@ -39,4 +39,6 @@ class Reporter:
         for loop in health["loops"].values():
             loop["error"] = loop["error"] and _FOLDERS.sub("", loop["error"])
         metrics = [*self._metrics().values(), *(self._backlog.read() if with_backlog else ())]
-        return Report(status == "ok", is_hung, {"status": status, "loops": health["loops"]}, families(metrics))
+        return Report(
+            status == "ok", is_hung, {"status": status, "loops": health["loops"]}, exposition.families(metrics)
+        )
