@@ -19,7 +19,7 @@ from rowlock.store.dialects.base import digest
 from rowlock.store.sql_context import SqlContext
 
 MAX_TEXT_CHARS = 255
-"""`source` and `row_id` are cut to this length. An entry is identified by `place`, a hash of their full values."""
+"""The max length of `source` and `row_id`. An entry is identified by `place`, a hash of their full values."""
 
 
 def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> None:
