@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -136,22 +135,22 @@ async def test_a_job_that_stops_by_itself_resumes(live_factory: Callable[..., Li
 @pytest.mark.rest
 async def test_short_jobs_survive_deploys(live: Live) -> None:
     # contract: J1, M6
-    starts = list[int]()
+    starts, deploys = list[int](), range(10, 110, 17)
 
     @live.jobs.job(max_attempts=1, timeout=60)
     def thread(number: int) -> None:
         starts.append(number)
-        time.sleep(number % 5 / 1000)
+        if number in deploys:
+            live.app.stop()  # some jobs are running now, and others are only claimed
 
     @live.jobs.job(max_attempts=1, timeout=60)
     async def task(number: int) -> None:
-        starts.append(number)
-        await asyncio.sleep(number % 5 / 1000)
+        thread.handler(number)
 
     jobs = [(thread if number % 2 else task).enqueue(number) for number in range(120)]
-    for started in range(10, 70, 10):
+    for number in deploys:
         async with live.worker():
-            await wait_until_async(lambda started=started: len(starts) > started)
+            await wait_until_async(lambda number=number: number in starts)
     async with live.worker():
         assert {(await live.ended(job)).state for job in jobs} == {"succeeded"}
     assert sorted(starts) == list(range(120))
