@@ -86,4 +86,4 @@ groups:
           unless on (job, namespace) last_over_time(ALERTS{alertname=~"RowlockDatabaseDown|RowlockWorkersFail"}[20m])
         annotations:
           summary: "Jobs of {{ $labels.job }} lost their lease while they ran"
-          description: "A process or the network paused for longer than the lease, so these jobs run again."
+          description: "A process or the network paused for longer than the lease, so these jobs run again if they have attempts left."

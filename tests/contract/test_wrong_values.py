@@ -56,6 +56,7 @@ def test_no_argument_becomes_a_part_of_a_statement(calls: PublicCalls, shop: Sho
         shop.t.drain()
         shop.t.app.status()
         shop.t.sweep()
+    assert sent, "the listener sees the statements"
     assert [statement for statement in sent if "canary" in statement] == []
 
 

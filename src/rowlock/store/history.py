@@ -53,7 +53,7 @@ class Counters(NamedTuple):
     run_us: int = 0
     claims: int = 0
     wait_ms: int = 0
-    """The sum of the jobs' waits. In microseconds, a million waits of three hours would exceed `MAX_COUNTER`."""
+    """The sum of the waits, in ms. In microseconds, a million waits of three hours would exceed `MAX_COUNTER`."""
     run_bins: tuple[int, ...] = _NO_BINS
     """The number of run times in each bin of `model/helpers/percentiles.py`."""
     wait_bins: tuple[int, ...] = _NO_BINS

@@ -135,12 +135,13 @@ async def test_a_job_that_stops_by_itself_resumes(live_factory: Callable[..., Li
 @pytest.mark.rest
 async def test_short_jobs_survive_deploys(live: Live) -> None:
     # contract: J1, M6
-    starts, deploys = list[int](), range(10, 110, 17)
+    starts, deploys = list[int](), set(range(10, 110, 17))
 
     @live.jobs.job(max_attempts=1, timeout=60)
     def thread(number: int) -> None:
         starts.append(number)
         if number in deploys:
+            deploys.remove(number)
             live.app.stop()  # some jobs are running now, and others are only claimed
 
     @live.jobs.job(max_attempts=1, timeout=60)
@@ -148,9 +149,9 @@ async def test_short_jobs_survive_deploys(live: Live) -> None:
         thread.handler(number)
 
     jobs = [(thread if number % 2 else task).enqueue(number) for number in range(120)]
-    for number in deploys:
+    while left := len(deploys):
         async with live.worker():
-            await wait_until_async(lambda number=number: number in starts)
+            await wait_until_async(lambda left=left: len(deploys) < left)
     async with live.worker():
         assert {(await live.ended(job)).state for job in jobs} == {"succeeded"}
     assert sorted(starts) == list(range(120))
