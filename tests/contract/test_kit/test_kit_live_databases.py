@@ -149,13 +149,24 @@ async def test_an_async_commit_is_refused(app: App, async_engine: Any, real_id: 
     assert stored_ids(app) == [real_id]
 
 
+def test_the_release_of_an_older_savepoint_is_refused(app: App, engine: sa.Engine, real_id: int) -> None:
+    # contract: X1
+    with engine.connect() as connection, connection.begin() as outer:
+        session = Session(connection, join_transaction_mode="create_savepoint")
+        with pytest.raises(KitError), TestApp(app, connection=session.connection()):
+            session.commit()
+        outer.rollback()
+    assert stored_ids(app) == [real_id]
+
+
 def test_a_commit_after_the_test_is_refused_if_the_deletion_is_pending(
     app: App, engine: sa.Engine, real_id: int
 ) -> None:  # contract: X1
     with engine.connect() as connection:
         with TestApp(app, connection=connection), Session(connection, join_transaction_mode="control_fully") as session:
             session.connection()
-            session.commit()  # releases the kit's savepoint
+            with pytest.raises(KitError):
+                session.commit()  # SQLAlchemy then takes the kit's savepoint for ended
         with pytest.raises(KitError):
             connection.commit()
     assert stored_ids(app) == [real_id]
