@@ -881,6 +881,8 @@ def test_a_django_project_without_redis(database, tmp_path, monkeypatch):
     # contract: Y1, Y2
     settings = "del TASKS\nINSTALLED_APPS += ['django_celery_results']\nCELERY_RESULT_BACKEND = 'django-db'\n"
     with Site(tmp_path, database.url, settings=settings + "CELERY_WORKER_CONCURRENCY = 2") as site:
+        if database.url.startswith("sqlite"):  # as the guide says, or a write of the starting worker fails an atomic()
+            site.configure("DB['OPTIONS']['transaction_mode'] = 'IMMEDIATE'")
         (site.folder / "shop/__init__.py").write_text(CELERY)
         (site.folder / "shop/celery_tasks.py").write_text(TASKS)
         (site.folder / "shop/tasks.py").write_text("")

@@ -497,7 +497,7 @@ def encode(ctx: Context, video: int, *, size="small"):
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V2: SQLite has no connection to lose")
 def test_an_outage_in_a_transaction_step_spends_no_attempt(kill_kit: Any, database_url: str) -> None:
     kit = kill_kit("""
-@jobs.job(name="book", max_attempts=1, timeout=60, executor="process")
+@jobs.job(name="book", max_attempts=1, count_interruptions=False, timeout=60, executor="process")
 def book(ctx: Context) -> None:
     ctx.transaction("book", lambda: hold("middle", ctx))
     note("booked")

@@ -268,7 +268,7 @@ def test_a_database_that_is_read_only_for_a_while(
 @pytest.mark.databases("mysql", reason="K2: only MySQL has read-only schemas")
 def test_a_read_only_schema_spends_no_attempt(kill_kit, database: Database, engine: sa.Engine) -> None:
     source = """
-    @jobs.job(name="write", max_attempts=1, timeout=60, transactional=True)
+    @jobs.job(name="write", max_attempts=1, count_interruptions=False, timeout=60, transactional=True)
     def write(ctx: Context) -> None:
         hold("begun", ctx)
         ctx.connection.exec_driver_sql("DELETE FROM rowlock_result")
