@@ -52,7 +52,9 @@ def lost(attempt: Attempt) -> None:
 
 
 def _as_written(settlement: Settlement, result: SettleResult) -> tuple[str, State]:
-    """Return the outcome and the state in the store. A cancel request or a saga can overrule the settlement."""
+    """Return the outcome and the state in the store. A cancel request, a saga or a commit can overrule a settlement."""
+    if result is SettleResult.SUCCEEDED:
+        return "succeeded", State.SUCCEEDED
     if result is SettleResult.CANCELLED:
         return "cancelled", State.CANCELLED
     if result is SettleResult.COMPENSATING or result is SettleResult.REQUEUED:

@@ -224,3 +224,20 @@ async def test_only_a_cut_during_its_transaction_ends_a_job(
         assert [event.state for event in live.events_of("settled")] == ["succeeded", "succeeded", "dead"]
         assert len(starts) == 3
         assert is_called_half_done(live.app, jobs[2].id) == {True}
+
+
+@on_servers
+@pytest.mark.rest
+@pytest.mark.parametrize("kind", ["thread", "task"])
+async def test_a_job_whose_commit_has_arrived_is_not_announced_as_dead(
+    app_factory: Callable[..., App], database: Database, kind: str
+) -> None:
+    # contract: J1, L8
+    with Proxy(database.url) as proxy:
+        live, deaths = Live(app_factory, database, url=proxy.url), list[Any]()
+        live.app.on("dead")(deaths.append)
+        job = writers(live, lambda _: proxy.after(b"COMMIT", "reset"))[kind].enqueue()
+        async with live.worker():
+            await wait_until_async(lambda: live.events_of("settled"))
+        assert [(event.outcome, event.state) for event in live.events_of("settled")] == [("succeeded", "succeeded")]
+        assert (live.row(job).state, deaths) == ("succeeded", [])
