@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Archive, Lifecycle, Retention
-from rowlock.features.retention import pace, sql, sweep, sweep_lease, sweeper
+from rowlock.features.retention import archive, pace, sql, sweep, sweep_lease, sweeper
 from rowlock.worker.monitoring.events import EventEmitter
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.metrics import Tally
@@ -60,7 +60,8 @@ class Simulation:
         resources: Any = SimpleNamespace(
             health=Health(), events=EventEmitter(self.app._hooks), stalls=None, tally=Tally()
         )
-        delete = getattr(sweep, how)
+        module, name = (archive, "move") if how == "move" else (sweep, "remove_rows")
+        delete = getattr(module, name)
 
         def timed(*args: Any) -> Any:
             self.now += transaction_s + row_s * len(args[4])
@@ -75,7 +76,7 @@ class Simulation:
                 await self.app.aclose()
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(sweep, how, timed)
+            patch.setattr(module, name, timed)
             return asyncio.run(once())
 
 
