@@ -392,7 +392,8 @@ async def test_an_asyncpg_without_a_private_name_is_refused(
         assert (await own.enqueue(send)).created
 
 
-@drivers(postgresql=["psycopg", "psycopg-async", "psycopg2", "asyncpg"])
+# Not asyncpg: in any encoding but UTF-8, version 0.32 sends text from memory that it has already freed.
+@drivers(postgresql=["psycopg", "psycopg-async", "psycopg2"])
 async def test_a_latin1_connection_leaves_no_part_of_a_write(
     app: App, send: Any, ping: Any, caller: Any, database: Database, driver: str
 ) -> None:
@@ -405,7 +406,7 @@ async def test_a_latin1_connection_leaves_no_part_of_a_write(
         await own.sql("SET client_encoding = LATIN1")
         await own.begin()
         await own.sql("INSERT INTO business VALUES (1)")
-        with pytest.raises(asyncpg.DataError if own.is_asyncpg else EncodeError):
+        with pytest.raises(EncodeError):
             await own.call(app, "enqueue_many", calls, connection=own.raw)
         await own.call(app.jobs, "cancel", id, by=TEXT, connection=own.raw)
         await own.end("commit")
