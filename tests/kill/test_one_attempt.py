@@ -1,4 +1,4 @@
-"""A job with one attempt starts once, and nobody is told to replay it blindly (J1, M6)."""
+"""An interrupted job with one attempt is dead, and the reports warn that it may be half done (J1, M6)."""
 
 from __future__ import annotations
 
