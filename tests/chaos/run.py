@@ -126,7 +126,8 @@ class Run:
         self._of_features: list[Producer] = []
         self._wanted_rounds = 0
         self._spot_checks = spot_checks.SpotChecks(self._producer("spot", Client(self._config, cleanup)))
-        self._sagas = sagas.Operator(self._producer("saga", self._operator))
+        reader = create_engine(self._config.url, poolclass=sa.NullPool)
+        self._sagas = sagas.Operator(self._producer("saga", self._operator), reader)
         self._target_injector = Injector("database", target.faults(), target.pause)
         self._injectors = [self._target_injector, *self._client_injectors()]
         self._check_options()

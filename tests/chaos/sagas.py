@@ -245,10 +245,14 @@ SELECT id, job, payload, state, compensation, run_at, error_category, error_clas
 
 
 class Operator:
-    """Starts sagas, and cancels, wakes and replays them. It reads their states anew in each round."""
+    """Starts sagas, and cancels, wakes and replays them. It reads their states anew in each round.
 
-    def __init__(self, p: Producer) -> None:
-        self._p, self._jobs = p, p.app.jobs
+    `reader` must have no pool. A pooled connection can stay with a former primary, whose rows may be half a minute old.
+    A saga that is dead there may have compensated since, and then the restart that should be refused is allowed.
+    """
+
+    def __init__(self, p: Producer, reader: sa.Engine) -> None:
+        self._p, self._jobs, self._reader = p, p.app.jobs, reader
         self._plans: list[str] = []
         self._left_dead: set[str] = set()
         self._woken: set[str] = set()
@@ -261,7 +265,7 @@ class Operator:
         while not finished.wait(0.5):
             is_ending = stop.is_set()
             with suppress(RowlockError, sa.exc.SQLAlchemyError):
-                with self._p.engine.connect() as connection:
+                with self._reader.connect() as connection:
                     rows = [(row, json.loads(row.payload)) for row in connection.execute(_OPEN)]
                 rows = [(row, call) for row, call in rows if row.state != "dead" or call["item"] not in self._left_dead]
                 if is_ending and not rows:
