@@ -392,7 +392,8 @@ def test_a_class_counts_as_mapped_before_sqlalchemy_has_completed_it() -> None:
         __tablename__ = "automapped"
 
     class Abstract(AbstractConcreteBase, Later):
-        pass
+        # SQLAlchemy 2.0 would keep a global listener for this hook, which breaks all mappers once the class is gone.
+        __declare_first__ = None
 
     assert is_mapped(Abstract)
     assert is_mapped(Reflected)
