@@ -216,7 +216,7 @@ def test_a_long_django_task_survives_a_deploy(recipe: Recipe) -> None:
 from rowlock import current_context
 from support.recipe_faults import printed
 
-@task(max_attempts=1)
+@task(max_attempts=1, count_interruptions=False)
 def export():
     printed("exporting")
     current_context().raise_if_stopping()
