@@ -193,6 +193,31 @@ async def test_nothing_is_claimed_without_the_connection_for_renewals(web: Progr
 
 
 @pytest.mark.rest
+async def test_the_connection_for_renewals_opens_although_its_login_outlasts_the_first_timeout(
+    web: Program, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: L4 K2
+    monkeypatch.setattr(outage, "FIRST_TIMEOUT_S", 1.0)
+    engine = create_async_engine(async_url(database.url))
+    loop = asyncio.get_running_loop()
+
+    @sa.event.listens_for(engine.sync_engine, "do_connect")
+    def delay_other_threads(*_: Any) -> None:
+        if asyncio.get_running_loop() is not loop:
+            await_only(work_for(1.5))
+
+    program = Program(engine)
+    program.db.notify = False
+
+    @program.app.job(name="unused", timeout=0.1, lease=0.6)  # a third of the shortest lease is a timeout, too
+    async def unused() -> None: ...
+
+    id = web.note.enqueue("short").id
+    async with program.app.worker():
+        await until_state(web, id, "succeeded")
+    await program.app.aclose()
+
+
+@pytest.mark.rest
 @pytest.mark.parametrize("how", TARGETS)
 async def test_a_worker_replaces_connections_that_all_go_silent(
     web: Program, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, how: str

@@ -124,6 +124,22 @@ async def test_a_timeout_keeps_the_connections_that_have_answered(proxy: Proxy) 
         assert await db.aread(ping) in old
 
 
+async def test_a_timeout_in_the_last_request_of_a_login_keeps_the_other_connections(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: K2
+    monkeypatch.setattr(pool, "IDLE_BEFORE_CHECK", 3600)  # so only a new connection is pinged
+    async with store(proxy) as db:
+        old = await db.aread(ping)
+        proxy.after(db.dialect.connector.read_only_query.encode())
+        on_old = asyncio.create_task(db.aread(ping))
+        on_new = asyncio.create_task(db.aread(ping))
+        await on_old
+        await proxy.cut.wait_async()
+        assert on_new.cancel()
+        await asyncio.wait([on_new])
+        assert await db.aread(ping) is old
+
+
 async def test_refused_logins_back_off(proxy: Proxy) -> None:  # contract: K2
     proxy.mode("reset")
     async with store(proxy) as db:
