@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
 from rowlock import App, QueueTable, RowLock
+from rowlock.worker import lease_renewer
 from rowlock.worker.maintenance import poller
 from rowlock.worker.monitoring import outage
 from rowlock.worker.process.serve import workers
@@ -189,6 +190,24 @@ async def test_nothing_is_claimed_without_the_connection_for_renewals(web: Progr
     async with program.app.worker():
         await until_state(web, id, "succeeded")
         assert refused == [[]] * 5
+    await program.app.aclose()
+
+
+@pytest.mark.rest
+async def test_a_replaced_connection_for_renewals_counts_once_it_has_answered(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: L4
+    program = Program(proxy.url)
+    was_connected: list[bool] = []
+    async with program.app.worker():
+        renewer = program.service("renewer")
+        await wait_until_async(renewer.is_connected)
+        proxy.mode("reset")
+        await wait_until_async(lambda: renewer.health.is_failing and not renewer.is_connected())
+        monkeypatch.setattr(lease_renewer, "warm_up", lambda *_: was_connected.append(renewer.is_connected()))
+        proxy.mode("pass")
+        await wait_until_async(lambda: was_connected and renewer.is_connected())
+    assert was_connected[0] is False
     await program.app.aclose()
 
 

@@ -1,6 +1,6 @@
 """Decide which connections of a database are still good after a failure. A slow server isn't a dead one.
 
-- A timeout gives up its connection, and those that have answered nothing meanwhile.
+- A timeout gives up its connection, and those that have answered nothing meanwhile. One in a login gives up no other.
 - After a connection was lost, the others are pinged before their next use.
 - A read-only error gives up all connections, and so does the end of that outage.
 
