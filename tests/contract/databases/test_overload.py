@@ -212,6 +212,36 @@ async def test_a_replaced_connection_for_renewals_counts_once_it_has_answered(
 
 
 @pytest.mark.rest
+async def test_other_timeouts_do_not_prolong_the_first_login_for_renewals(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: L4
+    """A claim that was sent just before may still bring a job, whose lease must outlast a login that hangs."""
+    program = Program(proxy.url)
+    login_timeouts: list[float] = []
+
+    @program.app.job(name="unused", timeout=1, lease=15)  # a third of the shortest lease is a timeout, too
+    async def unused() -> None: ...
+
+    async with program.app.worker():
+        renewer = program.service("renewer")
+        await wait_until_async(renewer.is_connected)
+        query = renewer.query
+
+        async def record_logins(statement: Any, seconds: float) -> Any:
+            if not renewer.is_connected():
+                login_timeouts.append(seconds)
+            return await query(statement, seconds)
+
+        monkeypatch.setattr(renewer, "query", record_logins)
+        renewer.health.timeout_s = outage.MAX_TIMEOUT_S
+        proxy.mode("reset")
+        await wait_until_async(lambda: login_timeouts)
+        proxy.mode("pass")
+    assert login_timeouts[0] == outage.FIRST_TIMEOUT_S
+    await program.app.aclose()
+
+
+@pytest.mark.rest
 async def test_the_connection_for_renewals_opens_although_its_login_outlasts_the_first_timeout(
     web: Program, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: L4 K2
