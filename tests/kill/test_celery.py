@@ -200,6 +200,18 @@ def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
     assert worker.wait() == 0
 
 
+NOTE_ACCEPTED = """
+from celery.worker.request import Request
+
+class NotedRequest(Request):
+    def on_accepted(self, pid, time_accepted):
+        super().on_accepted(pid, time_accepted)
+        note(f"accepted {self.name}")
+
+early.Request = late.Request = NotedRequest
+"""
+
+
 @pytest.mark.parametrize(
     ("dialect", "how"),
     [
@@ -209,12 +221,15 @@ def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
 )
 def test_only_a_task_with_acks_late_starts_again(shop, how):
     # contract: Y3
-    kit = shop("threads" if how == "kill threads" else "prefork")
+    kit = shop("threads" if how == "kill threads" else "prefork", more=NOTE_ACCEPTED if how == "cold shutdown" else "")
     early, late = kit.module.early.delay(), kit.module.late.delay()
     waiting = kit.module.say.delay("waited")
     worker = start(kit)
     kit.wait_for("early", timeout=60), kit.wait_for("late", timeout=60)
     sidecar = sidecar_pid(kit)
+    if how == "cold shutdown":  # it ends only the tasks whose start Celery's main process has heard of
+        kit.wait_for("accepted early")
+        kit.wait_for("accepted late")
     if how == "kill the drain":
         worker.term()
         wait_until(lambda: "Warm shutdown" in worker.stderr)

@@ -6,6 +6,7 @@ import time
 
 from celery import signals
 from celery.utils.nodenames import worker_direct
+from celery.worker.request import Request
 from kombu import Exchange, Queue
 
 from parity.kit import note, noted, notes, outcome, scenario, start_worker, until
@@ -58,10 +59,18 @@ def a_retry_during_a_shutdown_runs_on_the_next_worker():
     return [code, outcome(result)]
 
 
-@celery.task(acks_late=True)
+class NotedRequest(Request):
+    """A cold shutdown ends only the tasks whose start Celery's main process has heard of. It waits for the others."""
+
+    def on_accepted(self, pid, time_accepted):
+        super().on_accepted(pid, time_accepted)
+        note("accepted")
+
+
+@celery.task(acks_late=True, Request=NotedRequest)
 def long_at_first():
     note("began")
-    time.sleep(100 if len(notes()) == 1 else 0)
+    time.sleep(100 if notes().count("began") == 1 else 0)
 
 
 @scenario(["began", "began"], own_worker=True, slow=True)
@@ -70,11 +79,12 @@ def a_cold_shutdown_returns_a_task_with_acks_late():
     worker = start_worker()
     long_at_first.delay()
     noted("began")
+    noted("accepted")
     worker.process.send_signal(signal.SIGQUIT)
     worker.process.wait(60)
     start_worker()
-    until(lambda: len(notes()) == 2, 30)
-    return notes()
+    until(lambda: notes().count("began") == 2, 30)
+    return [line for line in notes() if line != "accepted"]
 
 
 @scenario([True, 2], own_worker=True, slow=True)
