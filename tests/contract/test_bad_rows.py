@@ -342,6 +342,16 @@ def unreadable(shop: Shop, **options: Any) -> list[str]:
     return [each.summary for each in shop.app.status(**options).problems if each.kind == "unreadable_row"]
 
 
+@pytest.mark.rest
+def test_a_rate_limit_without_a_name_stops_no_other_job(shop: Shop) -> None:  # contract: W7
+    shop.limited.enqueue("first")
+    shop.run_until({"first"})
+    shop.limited.enqueue("damaged")
+    shop.execute(schema.limit.update(), {"name": ""})
+    shop.execute(schema.job.update().where(schema.job.c.state == "pending"), {"limit_name": ""})
+    shop.run_until(shop.use_everything("healthy"))
+
+
 @pytest.mark.sql
 def test_a_counter_that_would_overflow_stops_no_other(shop: Shop) -> None:  # contract: W7
     db, c, one = shop.live.store, schema.history.c, history.Counters(1, 1, 1, 1, 1, 1)

@@ -101,7 +101,8 @@ class Capacity:
 
     def look_up(self, limits: Iterable[str | None]) -> None:
         """Load the start counts of these rate limits, unless they are cached."""
-        new = {name for name in limits if name and name not in self._starts and self._values_of(name).rate is not None}
+        uncached = {name for name in limits if name is not None and name not in self._starts}
+        new = {name for name in uncached if self._values_of(name).rate is not None}
         hashes = {self._window(name): name for name in new}
         self._starts |= dict.fromkeys(new, (0, None))
         for part in batched(list(hashes), self._db.dialect.max_batch):
