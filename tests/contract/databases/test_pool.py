@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from time import monotonic
@@ -138,6 +139,24 @@ async def test_a_timeout_in_the_last_request_of_a_login_keeps_the_other_connecti
         assert on_new.cancel()
         await asyncio.wait([on_new])
         assert await db.aread(ping) is old
+
+
+@pytest.mark.rest
+async def test_a_cancel_while_a_connection_is_given_up_logs_nothing(
+    proxy: Proxy, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: K2
+    async with store(proxy) as db:
+        for turns in range(1, 8):
+            await db.aread(ping)
+            db.connection_health.note_read_only()
+            replacing = asyncio.create_task(db.aread(ping))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            replacing.cancel()
+            await asyncio.wait([replacing])
+        await db.aread(ping)
+    gc.collect()  # asyncio reports a task's exception when it collects the task
+    assert not [each.getMessage() for each in caplog.records if each.name == "asyncio"]
 
 
 async def test_refused_logins_back_off(proxy: Proxy) -> None:  # contract: K2
