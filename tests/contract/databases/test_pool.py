@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from time import monotonic
 from typing import Any
 
+import asyncpg
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
 from rowlock import App, BatchEnded
@@ -19,6 +22,7 @@ from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
 from support.databases import Database
 from support.proxy import Proxy
+from support.urls import async_url
 from support.waiting import BOUND, wait_until, wait_until_async, work_for
 
 pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has no logins")
@@ -157,6 +161,24 @@ async def test_a_cancel_while_a_connection_is_given_up_logs_nothing(
         await db.aread(ping)
     gc.collect()  # asyncio reports a task's exception when it collects the task
     assert not [each.getMessage() for each in caplog.records if each.name == "asyncio"]
+
+
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", reason="K2: the pool terminates only asyncpg's connections")
+def test_only_its_own_thread_terminates_a_bridged_connection(database: Database) -> None:  # contract: K2
+    threads: set[threading.Thread] = set()
+
+    class Watched(asyncpg.Connection):
+        def terminate(self) -> None:
+            threads.add(threading.current_thread())
+            super().terminate()
+
+    db = Store("default", create_async_engine(async_url(database.url), connect_args={"connection_class": Watched}))
+    old = db.run(ping)
+    db.connection_health.note_read_only()
+    assert db.run(ping) is not old
+    db.close()
+    assert threading.current_thread() not in threads
 
 
 async def test_refused_logins_back_off(proxy: Proxy) -> None:  # contract: K2
