@@ -178,7 +178,7 @@ class Capacity:
 
     def started(self, limits: Iterable[str | None]) -> None:
         """Record job starts for rate limiting, and delete expired entries."""
-        started = Counter(name for name in limits if name and self._values_of(name).rate is not None)
+        started = Counter(name for name in limits if name is not None and self._values_of(name).rate is not None)
         if not started:
             return
         dialect = self._db.dialect
