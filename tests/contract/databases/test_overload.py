@@ -202,9 +202,10 @@ async def test_a_replaced_connection_for_renewals_counts_once_it_has_answered(
     async with program.app.worker():
         renewer = program.service("renewer")
         await wait_until_async(renewer.is_connected)
+        monkeypatch.setattr(lease_renewer, "warm_up", lambda *_: was_connected.append(renewer.is_connected()))
         proxy.mode("reset")
         await wait_until_async(lambda: renewer.health.is_failing and not renewer.is_connected())
-        monkeypatch.setattr(lease_renewer, "warm_up", lambda *_: was_connected.append(renewer.is_connected()))
+        was_connected.clear()
         proxy.mode("pass")
         await wait_until_async(lambda: was_connected and renewer.is_connected())
     assert was_connected[0] is False
