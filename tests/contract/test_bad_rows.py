@@ -23,6 +23,7 @@ from rowlock.features.schedules import changes
 from rowlock.features.schedules.declarations import declared_schedules
 from rowlock.model.payload.fingerprint import fingerprint
 from rowlock.store import history, schema, workers
+from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.utc_datetime import Instant
 from rowlock.worker.monitoring.outage import OutageBackoff
 from support.cli import commands
@@ -350,6 +351,9 @@ def test_a_rate_limit_without_a_name_stops_no_other_job(shop: Shop) -> None:  # 
     shop.execute(schema.limit.update(), {"name": ""})
     shop.execute(schema.job.update().where(schema.job.c.state == "pending"), {"limit_name": ""})
     shop.run_until(shop.use_everything("healthy"))
+    shop.execute(schema.rate.delete())
+    shop.live.store.run(lambda conn, db: Capacity(conn, db).started([""]))
+    assert shop.rows(sa.select(schema.rate.c.starts)) == [(1,)]  # the limit still counts its starts
 
 
 @pytest.mark.sql
