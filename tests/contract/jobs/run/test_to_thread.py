@@ -111,15 +111,21 @@ def test_a_cancelled_job_runs_until_its_call_has_ended(bank: Bank) -> None:  # c
 
 @only_logic
 def test_hung_calls_starve_no_other_job_and_the_queued_ones_never_start(bank: Bank) -> None:  # contract: R3
+    was_cancelled = threading.Event()
+
     @bank.jobs.job(name="charge", max_attempts=1, timeout=60)
     async def charge() -> None:
-        await asyncio.gather(*(asyncio.to_thread(bank.call, is_slow=False) for _ in range(MAX_THREADS + 3)))
+        try:
+            await asyncio.gather(*(asyncio.to_thread(bank.call, is_slow=False) for _ in range(MAX_THREADS + 3)))
+        except asyncio.CancelledError:
+            was_cancelled.set()
+            raise
 
     jobs = charge.enqueue_many([None, None])
     with bank.app.worker_thread():
         wait_until(lambda: len(bank.calls) == 2 * MAX_THREADS)
         bank.app.jobs.cancel(jobs[0].id)
-        wait_until(lambda: not bank.app.jobs.list(state="pending").items)
+        wait_until(was_cancelled.is_set)  # the worker learns of it only at its next poll
         bank.let_others_run()
         bank.answers.set()
         wait_until(lambda: [bank.state(job)[0] for job in jobs] == ["cancelled", "succeeded"])
