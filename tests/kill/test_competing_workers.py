@@ -11,6 +11,7 @@ from support.story import Table, complaints, logged
 
 
 # contract: C2, C3, C4, K1, K5
+@pytest.mark.xdist_group("competing_workers")  # side by side, both variants would take over 90 connections
 @pytest.mark.parametrize(
     ("workers", "records", "pool"),
     # PostgreSQL allows 100 connections by default, which other tests share.
