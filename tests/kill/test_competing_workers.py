@@ -11,11 +11,10 @@ from support.story import Table, complaints, logged
 
 
 # contract: C2, C3, C4, K1, K5
-@pytest.mark.xdist_group("competing_workers")  # side by side, both variants would take over 90 connections
 @pytest.mark.parametrize(
     ("workers", "records", "pool"),
-    # PostgreSQL allows 100 connections by default, which other tests share.
-    [(4, 500, None), pytest.param(16, 2000, 2, marks=pytest.mark.slow)],
+    # PostgreSQL allows 100 connections by default. Sixteen workers need two thirds, even with small pools.
+    [(4, 500, None), pytest.param(16, 2000, 2, marks=[pytest.mark.slow, pytest.mark.alone])],
 )
 def test_each_record_is_started_once(
     kill_kit, engine: sa.Engine, dialect: str, workers: int, records: int, pool: int | None

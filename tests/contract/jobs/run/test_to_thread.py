@@ -125,7 +125,7 @@ def test_hung_calls_starve_no_other_job_and_the_queued_ones_never_start(bank: Ba
     with bank.app.worker_thread():
         wait_until(lambda: len(bank.calls) == 2 * MAX_THREADS)
         bank.app.jobs.cancel(jobs[0].id)
-        wait_until(was_cancelled.is_set)  # the worker learns of it only at its next poll
+        wait_until(was_cancelled.is_set)  # the worker learns of the cancel only at its next poll
         bank.let_others_run()
         bank.answers.set()
         wait_until(lambda: [bank.state(job)[0] for job in jobs] == ["cancelled", "succeeded"])
