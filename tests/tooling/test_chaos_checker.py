@@ -689,6 +689,14 @@ def test_a_handler_may_run_into_its_own_timeout_during_a_shutdown(timeout: float
     assert bool(verdict_of("shutdowns", evidence).violations) != is_excused
 
 
+@pytest.mark.parametrize(("cancelled_at", "is_excused"), [(101.8, True), (102.2, False)])
+def test_a_cancel_may_stop_a_handler_during_a_shutdown(cancelled_at: float, is_excused: bool) -> None:
+    evidence = Evidence()
+    PLANTED["shutdowns: no time to finish"](evidence)  # it is stopped at 102
+    evidence.log("cancel", cancelled_at, item="handed back", **call(cancelled_at, "running"))
+    assert bool(verdict_of("shutdowns", evidence).violations) != is_excused
+
+
 def test_the_lease_of_a_dead_worker_may_be_shortened() -> None:
     evidence = Evidence()
     evidence.log("renewals", 101, leases=[[evidence.rows["result"]["id"], 99, 100.5]])
