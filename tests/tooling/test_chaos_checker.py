@@ -689,11 +689,14 @@ def test_a_handler_may_run_into_its_own_timeout_during_a_shutdown(timeout: float
     assert bool(verdict_of("shutdowns", evidence).violations) != is_excused
 
 
-@pytest.mark.parametrize(("cancelled_at", "is_excused"), [(101.8, True), (102.2, False)])
-def test_a_cancel_may_stop_a_handler_during_a_shutdown(cancelled_at: float, is_excused: bool) -> None:
+@pytest.mark.parametrize(
+    ("cancelled_at", "answer", "is_excused"),
+    [(101.8, "running", True), (102.2, "running", False), (90, "cancelled", False)],  # the last job was replayed
+)
+def test_a_cancel_may_stop_a_handler_during_a_shutdown(cancelled_at: float, answer: str, is_excused: bool) -> None:
     evidence = Evidence()
     PLANTED["shutdowns: no time to finish"](evidence)  # it is stopped at 102
-    evidence.log("cancel", cancelled_at, item="handed back", **call(cancelled_at, "running"))
+    evidence.log("cancel", cancelled_at, item="handed back", **call(cancelled_at, answer))
     assert bool(verdict_of("shutdowns", evidence).violations) != is_excused
 
 

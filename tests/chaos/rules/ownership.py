@@ -257,8 +257,9 @@ def shutdowns(h: History) -> Cases:
             ):
                 if run.end > h.local(row.started_at) + timeout_of(h, job) - 0.02:
                     continue  # a timeout is stored as an interruption if its worker is killed before storing it (M6)
-                if run.item in h.cancels and h.cancels[run.item].sent < run.end:
-                    continue  # so is a cancel, which stops a handler at once (O4)
+                cancel = h.cancels.get(run.item)
+                if cancel and cancel.answer != "cancelled" and cancel.sent < run.end:
+                    continue  # so is the cancel of a running job, which stops its handler within a poll (O4)
                 # An outage interrupts a transactional handler, too.
                 if run.worker in sigterms and run.end > sigterms[run.worker] and not _is_transactional(h, run):
                     given = run.end - sigterms[run.worker]
