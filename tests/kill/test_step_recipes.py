@@ -213,6 +213,16 @@ def test_a_saved_charge_is_not_repeated(recipe: Recipe, name: str, fault: str) -
 
 
 @slow
+@every_fault
+def test_a_loop_charges_each_order_that_was_unpaid(recipe: Recipe, fault: str) -> None:
+    recipe.load("steps.md").collect.enqueue()
+    recipe.plan(fault, "charge(42")
+    assert (recipe.finish(), len(recipe.effects("unpaid_orders("))) == ({"succeeded": 1}, 1)
+    assert arguments(recipe, "charge(") == {"41)", "42)", "43)"}
+    assert recipe.effects("charge(41") == ["charge(41)"]
+
+
+@slow
 def test_a_patch_spares_a_job_that_the_old_code_has_charged(recipe: Recipe) -> None:
     recipe.load("steps.md").pay.enqueue(7)
     program = Path("page.py")

@@ -1,4 +1,4 @@
-"""A wake-up repeats an enqueue or another write outside of the steps, so a warning reports it (U27)."""
+"""A wake-up leaves out a saved enqueue or signal. It repeats other writes, so a warning reports them (U27)."""
 
 from __future__ import annotations
 
@@ -34,22 +34,31 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @only_logic
-@pytest.mark.parametrize("how", ["plain", "with a key", "debounced", "many", "batch", "empty batch", "in finally"])
-def test_an_enqueue_before_a_wait_is_reported_once(
+@pytest.mark.parametrize("how", ["plain", "with a key", "debounced", "many"])
+def test_an_enqueue_before_a_wait_happens_once(
     shop: Shop, payout: Any, caplog: pytest.LogCaptureFixture, how: str
 ) -> None:  # contract: U27
     options = {"with a key": {"key": "7"}, "debounced": {"key": "7", "debounce": "1s"}}.get(how, {})
 
     @shop.job()
     def sale(ctx: Context) -> None:
-        if "batch" in how:
-            with shop.t.app.batch(then=payout) as batch:
-                if how == "batch":
-                    payout.using(batch=batch).enqueue()
-        elif how == "many":
-            payout.enqueue_many([7])
-        elif how != "in finally":
-            payout.using(**options).enqueue()
+        payout.enqueue_many([7]) if how == "many" else payout.using(**options).enqueue()
+        ctx.sleep("delivery", "1m")
+        ctx.sleep("review", "1m")
+
+    assert (shop.run(sale.enqueue().id, 3), shop.calls, warnings(caplog)) == ("succeeded", ["payout"], [])
+
+
+@only_logic
+@pytest.mark.parametrize("how", ["empty batch", "in finally"])
+def test_an_enqueue_that_repeats_is_reported_once(
+    shop: Shop, payout: Any, caplog: pytest.LogCaptureFixture, how: str
+) -> None:  # contract: U27
+    @shop.job()
+    def sale(ctx: Context) -> None:
+        if how == "empty batch":
+            with shop.t.app.batch(then=payout):
+                pass
         try:
             ctx.sleep("delivery", "1m")
             ctx.sleep("review", "1m")
@@ -71,9 +80,13 @@ def test_each_async_job_is_reported(shop: Shop, payout: Any, caplog: pytest.LogC
     # contract: U27
     async def sale(ctx: Context) -> None:
         await ctx.astep("charge", list)
-        enqueue = asyncio.to_thread(payout.enqueue) if how == "on a thread" else payout.aenqueue()
-        await (asyncio.create_task(enqueue) if how == "in a task" else enqueue)
-        await (ctx.achild("day", shop.day.prepare(1)) if ctx.job == "a" else ctx.await_signal("w", approval, timeout=9))
+        try:
+            await (
+                ctx.achild("day", shop.day.prepare(1)) if ctx.job == "a" else ctx.await_signal("w", approval, timeout=9)
+            )
+        finally:
+            enqueue = asyncio.to_thread(payout.enqueue) if how == "on a thread" else payout.aenqueue()
+            await (asyncio.create_task(enqueue) if how == "in a task" else enqueue)
 
     for name in "ab":
         shop.job(name=name)(sale).enqueue()
@@ -89,7 +102,8 @@ def test_each_async_job_is_reported(shop: Shop, payout: Any, caplog: pytest.LogC
 def test_the_kits_warning_breaks_no_handler(shop: Shop, payout: Any, is_live: bool) -> None:  # contract: U27, X1
     @shop.job()
     def sale(ctx: Context) -> None:
-        payout.enqueue()
+        with shop.t.app.batch(then=payout):
+            pass
         ctx.sleep("delivery", "1d")
 
     with shop.t.worker() if is_live else nullcontext():
@@ -124,8 +138,8 @@ def test_an_enqueue_that_no_wait_repeats_is_not_reported(
     assert (shop.run(id, 2), shop.calls, warnings(caplog)) == ("succeeded", ["payout"] * 4, [])
 
 
-@pytest.mark.parametrize(("how", "signals"), [("plain", 3), ("async", 3), ("dedupe", 1), ("in a step", 1)])
-def test_a_signal_is_reported_if_it_repeats(shop: Shop, how: str, signals: int) -> None:  # contract: U27
+@pytest.mark.parametrize("how", ["plain", "async", "dedupe", "in a step"])
+def test_a_signal_before_a_wait_is_sent_once(shop: Shop, how: str) -> None:  # contract: U27
     @shop.job()
     def payout(ctx: Context) -> None:
         for n in range(9):
@@ -149,21 +163,22 @@ def test_a_signal_is_reported_if_it_repeats(shop: Shop, how: str, signals: int) 
         await ctx.asleep("review", "1m")
 
     assert shop.run(shop.job()(asale if how == "async" else sale).enqueue().id, 3) == "succeeded"
-    assert len(shop.calls) == signals
-    with pytest.warns(RuntimeWarning, match="signal 'approval' to 'payout'") if signals > 1 else nullcontext():
-        shop.t.check_failures()
+    assert len(shop.calls) == 1
+    shop.t.check_failures()  # a warning would be an error here
 
 
 @only_logic
 @pytest.mark.rest
-def test_every_write_is_reported(app_factory: Callable[..., App], database_url: str) -> None:
+def test_every_write_that_repeats_is_reported(app_factory: Callable[..., App], database_url: str) -> None:
     # contract: U27
     app = app_factory(settings={"database": {"default": {"url": database_url}}})
     writes = Writes(app)
 
     def sale(ctx: Context, write: str) -> None:
-        writes.call(write)
-        ctx.sleep("delivery", "1d")
+        try:
+            ctx.sleep("delivery", "1d")
+        finally:  # here, an enqueue or a signal isn't saved either
+            writes.call(write)
 
     job = app.job(name="sale", max_attempts=1, timeout=30)(sale)
     with TestApp(app, engine=database_url) as t:

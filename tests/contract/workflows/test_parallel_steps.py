@@ -230,8 +230,7 @@ async def fail_beside(shop: Shop, ctx: Context, branch: Callable[[], Awaitable[A
 
 @only_logic
 @pytest.mark.parametrize("place", ["task", "block"])
-def test_a_result_that_a_group_has_missed_is_named(shop: Shop, place: str, caplog: pytest.LogCaptureFixture) -> None:
-    # contract: U12
+def test_a_result_that_a_group_has_missed_stops_the_job(shop: Shop, place: str) -> None:  # contract: U12, U30
     async def body(ctx: Context) -> None:
         async def reserve() -> None:
             await pause()
@@ -241,13 +240,8 @@ def test_a_result_that_a_group_has_missed_is_named(shop: Shop, place: str, caplo
         await ctx.astep("invoice", shop.note if "outage" in shop.calls else lambda _: shop.fail("outage"), "invoice")
 
     job = run(shop, body)
-    if place == "task":
-        assert (job.state, shop.calls) == ("succeeded", ["reserved", "outage", "invoice"])
-        [text] = [message for message in caplog.messages if "TaskGroup" in message]
-    else:
-        assert (job.error_class, shop.calls) == ("rowlock.errors.StepError", ["reserved", "outage"])
-        text = job.error_summary
-    assert all(word in text for word in ("'reserve'", "TaskGroup", "ctx.agather"))
+    assert (job.error_class, shop.calls) == ("rowlock.errors.StepError", ["reserved", "outage"])
+    assert all(word in job.error_summary for word in ("'reserve'", "TaskGroup", "ctx.agather"))
 
 
 @only_logic

@@ -194,6 +194,24 @@ def test_an_operator_forces_a_replay(shop: Shop, ada: Visitor, cli: Any, by: str
 
 
 @only_logic
+def test_an_operator_overrules_a_check_on_the_page(shop: Shop, ada: Visitor) -> None:  # contract: U32
+    @shop.job()
+    def offers(ctx: Context) -> None:
+        ctx.step("offer:0", shop.calls.append, 15 if shop.calls else 10)
+        ctx.sleep("decide", 60)
+
+    id = offers.enqueue().id
+    assert shop.run(id, rounds=2) == "dead"
+    assert "check has stopped it" in ada.text(f"/jobs/{id}")
+    assert "replay_forced" in offered(ada, f"/jobs/{id}")
+    page = ada.get(f"/change?action=replay_forced&id={id}&state=dead").text
+    assert "overrule" in page
+    [previewed] = re.findall(r'name="previewed" value="([^"]*)"', page)
+    ada.post("/change", action="replay_forced", state="dead", previewed=previewed)
+    assert (shop.run(id), shop.calls) == ("succeeded", [10])
+
+
+@only_logic
 def test_a_failed_step_ends_before_the_compensations_begin(shop: Shop, ada: Visitor) -> None:  # contract: U18
     def ship() -> None:
         raise Dead("sold out")

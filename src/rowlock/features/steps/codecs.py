@@ -34,6 +34,8 @@ def result_codec(function: Callable[..., Any]) -> WireType[Any]:
 
 
 def _result_codec(returned: Any) -> WireType[Any]:
+    if returned is Any or returned is None:  # the commonest cases skip the inspection, which each step pays for
+        return _UNTYPED
     members = [each for each in members_of(returned) if not is_outcome_type(each)]
     if all(each is None or each is type(None) or each is Any or isinstance(each, TypeVar) for each in members):
         return _UNTYPED

@@ -13,7 +13,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import RowlockError, StepError
-from rowlock.features.steps import sql
+from rowlock.features.steps import notes, sql
 from rowlock.features.steps.rows import PUBLISHED, START, StepStatus
 from rowlock.model.helpers.batched import batched
 from rowlock.model.jobs.job import Job
@@ -61,7 +61,8 @@ def next_run(job: Job[Any, Any], record: Claimed, args: Any, kwargs: Any) -> Nex
 
 _s = schema.step.c
 _DELETE_STEPS = text(
-    f"DELETE FROM rowlock_step WHERE job_id = :id AND kind <> '{PUBLISHED}' AND status <> '{StepStatus.OUTSTANDING}'"
+    f"DELETE FROM rowlock_step WHERE job_id = :id AND (kind <> '{PUBLISHED}' OR {notes.IS_NOTE_SQL})"
+    f" AND status <> '{StepStatus.OUTSTANDING}'"
 )
 # Keep the unread signals, and the `dedupe` of those that the ending run has taken.
 _SPENT_SIGNALS = text(f"""
@@ -98,7 +99,8 @@ def restart(conn: Connection, db: SqlContext, ids: Sequence[int]) -> None:
     """Delete the steps and signals of these replayed jobs. Those that had any begin their next run now."""
     these = f"id {db.dialect.in_ids(ids)}"
     # The note that a step has started doesn't count. A crash can lose it, so the idempotency key would depend on luck.
-    has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these} AND kind <> '{START}')"
+    is_saved = f"kind <> '{START}' AND NOT {notes.IS_NOTE_SQL}"
+    has_steps = f"id IN (SELECT job_id FROM rowlock_step WHERE job_{these} AND {is_saved})"
     begun = f"SELECT id FROM rowlock_job WHERE {these} AND (compensation IS NOT NULL OR {has_steps})"
     transitions.START_OVER.apply(conn, db, [row.id for row in fetch(conn, uncached(begun))])
     sql.delete_of(conn, db, ids)

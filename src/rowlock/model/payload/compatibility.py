@@ -9,6 +9,10 @@ from rowlock.model.payload.fingerprint import ABSENT, DEFAULT
 _PLAIN = frozenset({"bool", "int", "float", "str", "json", "literal"})
 _ORDERED = ("list", "tuple of")
 _ARRAYS = (*_ORDERED, "set")
+_CHOICES = ("optional", "union", ABSENT)
+"""The kinds whose values are stored as those of one of their parts."""
+_ENCODED = ("bytes", "tagged")
+"""The kinds that are stored in base64, or with the name of a union's member."""
 _TYPES_OF_KIND = {
     "bool": {"boolean"},
     **{kind: {"number"} for kind in ("int", "float")},
@@ -47,6 +51,27 @@ def is_plain_json(schema: Any) -> bool:
     return kind in _PLAIN
 
 
+def loses_type(stored: Any, wanted: Any) -> bool:
+    """Return whether `wanted` would pass on a part of a value in its stored form, such as a `Decimal` as a string.
+
+    Other differences are left to the decoder, which checks the value itself.
+    """
+    was = _kind(stored)
+    now = _kind(wanted)
+    if was in _CHOICES:
+        return any(loses_type(each, wanted) for each in _parts(stored))
+    if now in _CHOICES:
+        readers = [each for each in _parts(wanted) if json_types(each) & json_types(stored)]
+        return bool(readers) and all(loses_type(stored, each) for each in readers)
+    if now == "json":
+        return not is_plain_json(stored)
+    if was in _ENCODED and now != was:
+        return True
+    if was in ("record", "pydantic") and now == "dict":
+        return True  # a model's JSON also lists its unset fields
+    return any(loses_type(old, new) for old, new in _matching_parts(stored, wanted))
+
+
 def json_types(schema: Any) -> set[str]:
     """Return the JSON types that values of a schema can be stored as."""
     kind = _kind(schema)
@@ -71,12 +96,23 @@ def _parts(schema: Any) -> list[Any]:
     return schema[1:] if kind in (*_ARRAYS, "dict", "optional", ABSENT, DEFAULT) else []
 
 
+def _matching_parts(stored: Any, wanted: Any) -> list[tuple[Any, Any]]:
+    """Pair each part of a stored schema with the part of `wanted` that reads it."""
+    kind = _kind(wanted)
+    if kind in ("record", "tagged"):
+        fields: dict[str, Any] = stored[1] if _kind(stored) == kind else {}
+        return [(part, wanted[1][name]) for name, part in fields.items() if name in wanted[1]]
+    if kind in _ARRAYS:
+        return [(part, wanted[1]) for part in _parts(stored)]
+    return list(zip(_parts(stored), _parts(wanted), strict=False))
+
+
 def _reads_untyped(schema: Any) -> bool:
     """Return whether an untyped value can be read as this type.
 
     Bytes and tagged unions can't be, because an untyped value is stored without base64 encoding or a union tag.
     """
-    return _kind(schema) not in ("bytes", "tagged") and all(map(_reads_untyped, _parts(schema)))
+    return _kind(schema) not in _ENCODED and all(map(_reads_untyped, _parts(schema)))
 
 
 def _unmarked(field: Any) -> Any:

@@ -12,6 +12,7 @@ import msgspec
 
 from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.shape import Shape, TypeMismatch
+from rowlock.model.payload.tags import has_tags
 
 
 def is_pydantic_type(cls: type) -> bool:
@@ -37,6 +38,8 @@ def pydantic_shape(tp: Any, name: str, place: FieldPath) -> Shape:
     adapter = _adapter(tp, place)
 
     def decode(raw: Any) -> Any:
+        if has_tags(raw):  # pydantic would take them for data
+            raise TypeMismatch("was stored as another type")
         try:
             return adapter.validate_json(msgspec.json.encode(raw))
         except (ValueError, TypeError):

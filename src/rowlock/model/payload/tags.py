@@ -23,7 +23,7 @@ class Tagged(dict[str, Any]):
 
 def wrap(value: Any) -> Any:
     """Return the JSON to store for an encoded value."""
-    if _has_tags(value) or _is_wrapper(value):
+    if has_tags(value) or _is_wrapper(value):
         return {_WRAPPER: _escape(value)}
     return value
 
@@ -33,14 +33,15 @@ def unwrap(stored: Any) -> Any:
     return _unescape(stored[_WRAPPER]) if _is_wrapper(stored) else stored
 
 
+def has_tags(value: Any) -> bool:
+    """Return whether an encoded value has a tag, at any depth."""
+    if isinstance(value, dict):
+        return isinstance(value, Tagged) or any(map(has_tags, value.values()))
+    return isinstance(value, list) and any(map(has_tags, value))
+
+
 def _is_wrapper(value: Any) -> bool:
     return isinstance(value, dict) and value.keys() == {_WRAPPER}
-
-
-def _has_tags(value: Any) -> bool:
-    if isinstance(value, dict):
-        return isinstance(value, Tagged) or any(map(_has_tags, value.values()))
-    return isinstance(value, list) and any(map(_has_tags, value))
 
 
 def _escape(value: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from sqlalchemy import Connection, inspect
 
@@ -18,6 +18,12 @@ def statements(db: SqlContext, tables: Collection[str] = schema.metadata.tables)
         if index.table in tables and ddl.shape(index)[0]:
             by_name[index.name] = ddl.index(index)
     return by_name
+
+
+def with_rights(db: SqlContext, ddl: Mapping[str, str]) -> list[str]:
+    """Return some of the `statements`, followed by those that keep their new tables private."""
+    tables = [name for name in ddl if name in schema.metadata.tables]
+    return [*ddl.values(), *db.dialect.catalog.definitions.revoke_api_rights(tables, db.schema)]
 
 
 def existing_tables(conn: Connection, db: SqlContext) -> set[str]:

@@ -30,8 +30,8 @@ def upgrade(
     statements = list(_new_tables(conn, db, existing)) if pending else []
     for each in pending:
         statements += _migration(conn, db, each, existing, limit_wait)
-    if repairs := [ddl for name, ddl in final.items() if not any(name in names for names in existing.values())]:
-        statements += limit_wait + repairs
+    if repairs := {name: ddl for name, ddl in final.items() if not any(name in names for names in existing.values())}:
+        statements += limit_wait + objects.with_rights(db, repairs)
     if not statements:
         return ["-- Rowlock's tables are up to date."]
     return [_ADVICE, *online.script_start(lock_wait_s), *(f"{qualified(db, statement)};" for statement in statements)]
@@ -41,7 +41,7 @@ def _new_tables(conn: Connection, db: SqlContext, existing: Mapping[str, set[str
     for table in objects.missing_tables(conn, db):
         created = objects.statements(db, [table])
         existing[table].update(created, db.dialect.catalog.definitions.column_names(schema.metadata.tables[table]))
-        yield from created.values()
+        yield from objects.with_rights(db, created)
 
 
 def _migration(

@@ -14,7 +14,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.attempts.context import Context
-from rowlock.model.attempts.steps import inside_step
+from rowlock.model.attempts.steps import AttemptSteps, inside_step
 
 if TYPE_CHECKING:
     from rowlock.store.connections.handler_transaction import HandlerTransaction
@@ -23,9 +23,15 @@ if TYPE_CHECKING:
 class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
 
+    _is_in_handler: bool
     write_outside_steps: str | None
     thread_calls: Any
     """The attempt's `ThreadCalls`, or None."""
+
+    @property
+    def steps(self) -> AttemptSteps | None:
+        """None until the handler takes its first step."""
+        ...
 
     @property
     def ended(self) -> float | None:
@@ -127,6 +133,8 @@ class _Factory:
         task = self._create(loop, _contained(coro, attempt), options)
         # If the task is cancelled before its start, the wrapper never awaits the coroutine, and Python would warn.
         task.add_done_callback(lambda _: coro.close())
+        if attempt.steps is not None and inside_step.get() is None:
+            attempt.steps.note_task(task)
         return task
 
     def _create(self, loop: asyncio.AbstractEventLoop, coro: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
@@ -145,6 +153,11 @@ def install(loop: asyncio.AbstractEventLoop) -> None:
         factory = _factories[loop] = _Factory(loop)
         loop.set_task_factory(factory)
     factory.users += 1
+
+
+def is_installed(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop has Rowlock's task factory."""
+    return loop in _factories
 
 
 def uninstall(loop: asyncio.AbstractEventLoop) -> None:

@@ -21,8 +21,9 @@ async def gather_branches(
     *,
     return_exceptions: bool,
     on_error: Callable[[BaseException], None] = lambda _: None,
+    on_start: Callable[[Sequence[asyncio.Future[Any]]], None] = lambda _: None,
 ) -> list[Any]:
-    """See `Context.agather`. `on_error` gets a branch's error as soon as that branch has ended."""
+    """See `Context.agather`. `on_start` gets the tasks, and `on_error` a branch's error as soon as it has ended."""
     for branch in branches:
         if not inspect.isawaitable(branch):
             raise StepError(
@@ -35,6 +36,7 @@ async def gather_branches(
             on_error(error)
 
     tasks = [asyncio.ensure_future(branch) for branch in branches]
+    on_start(tasks)
     for task in tasks:
         if task.done():  # from Python 3.12 on, `asyncio.gather` can return before its callback would run
             report(task)
