@@ -1,4 +1,4 @@
-"""A dress rehearsal of the first upgrade, with real processes under load (S1). See tests/upgrade/next_release.py."""
+"""A dress rehearsal of the next upgrade, with real processes under load (S1). See tests/upgrade/next_release.py."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import rowlock
 from support.databases import Database
 from support.django_site import Site
 from support.kill import KillKit, Worker, only_in_workers
@@ -67,14 +68,15 @@ for n in itertools.takewhile(lambda _: not stopped, itertools.count()):
     time.sleep(0.005)
 program.app.close()
 """
-DJANGO_MIGRATION = """
+DJANGO_MIGRATIONS = sorted(each.stem for each in Path(rowlock.__file__).parent.glob("django/migrations/0*.py"))
+DJANGO_MIGRATION = f"""
 from django.db import migrations
 from rowlock.django.tables import install
 
 class Migration(migrations.Migration):
-    dependencies = [("rowlock", "0001_initial")]
+    dependencies = [("rowlock", "{DJANGO_MIGRATIONS[-1]}")]
     atomic = False
-    operations = [migrations.RunPython(install, migrations.RunPython.noop, hints={"model_name": "job"})]
+    operations = [migrations.RunPython(install, migrations.RunPython.noop, hints={{"model_name": "job"}})]
 """
 DJANGO_SETTINGS = f"""{INSTALL}
     MIGRATION_MODULES = {{"rowlock": "next_migrations"}}
@@ -180,11 +182,11 @@ def test_a_release_is_rolled_out_and_back_with_django(fleet: Fleet, database: Da
     with Site(tmp_path, database.url, settings=DJANGO_SETTINGS) as site:
         (site.folder / "next_migrations").mkdir()
         (site.folder / "next_migrations/__init__.py").write_text(DJANGO_PACKAGE)
-        (site.folder / "next_migrations/0002_approvals.py").write_text(DJANGO_MIGRATION)
+        (site.folder / "next_migrations/0999_approvals.py").write_text(DJANGO_MIGRATION)
         roll_out_and_back(fleet, lambda: site.manage("migrate"))
     with database.connect() as conn:
         applied = conn.exec_driver_sql("SELECT name FROM django_migrations WHERE app = 'rowlock' ORDER BY id").scalars()
-        assert list(applied) == ["0001_initial", "0002_approvals"]
+        assert list(applied) == [*DJANGO_MIGRATIONS, "0999_approvals"]
 
 
 def test_a_breaking_release_stops_the_old_workers(fleet: Fleet) -> None:  # contract: S1

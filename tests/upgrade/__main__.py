@@ -1,11 +1,10 @@
-"""Store a database of the current version as SQL, for each kind of database. It needs all three servers."""
+"""Store a database of the newest format as SQL, for each kind of database. It needs all three servers."""
 
 from __future__ import annotations
 
 import logging
 import socket
 import tempfile
-import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -16,10 +15,7 @@ from rowlock.store import migrations, schema
 from rowlock.testing import TestApp
 from support import servers
 from support.databases import SQLite, make_database
-from upgrade import program
-
-HERE = Path(__file__).parent
-VERSION = tomllib.loads((HERE.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
+from upgrade import formats, program
 
 
 def literal(value: object, dialect: str) -> str:
@@ -53,6 +49,7 @@ def dump(dialect: str) -> str:
         with TestApp(program.app, engine=engine, now=program.STORED_AT, allow_failures=True) as t:
             program.leave_work(t)
             with engine.connect() as conn:
+                conn.execute(schema.meta.delete().where(schema.meta.c.name.startswith("tests:")))  # the kit's notes
                 statements = [
                     *migrations.objects.statements(t._test_databases["default"]).values(),
                     *inserts(conn, dialect),
@@ -62,7 +59,11 @@ def dump(dialect: str) -> str:
 
 if __name__ == "__main__":
     logging.disable()  # two jobs fail on purpose
-    (HERE / VERSION).mkdir(exist_ok=True)
-    for name in ("sqlite", "postgresql", "mariadb", "mysql"):
-        (file := HERE / VERSION / f"{name}.sql").write_text(dump(name), encoding="utf-8")
-        print(file)
+    newest = formats.Format(migrations.MIGRATIONS[-1].name)
+    if newest.folder.exists():
+        raise SystemExit(f"{newest.folder} is already stored, and never changes. Add a migration first.")
+    dumps = {kind: dump(kind) for kind in formats.KINDS}
+    newest.folder.mkdir()
+    for kind, text in dumps.items():
+        (newest.folder / f"{kind}.sql").write_text(text, encoding="utf-8")
+    print(f'Add this to CHECKSUMS in {formats.__file__}:\n"{newest.migration}": "{newest.checksum()}",')

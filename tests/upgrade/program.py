@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from decimal import Decimal
 
 from rowlock import App, Backoff, BatchEnded, Context, Cron, Signal
 from rowlock.testing import TestApp
@@ -68,6 +69,20 @@ def fulfil(ctx: Context, waits_for: str) -> None:
     effects.append(f"shipped with {receipt}")
 
 
+def pay(invoice: int) -> Decimal:
+    effects.append(f"pay {invoice}")
+    return Decimal("1.50")
+
+
+@app.job(name="pay_all")
+def pay_all(ctx: Context) -> None:
+    """Leave digests, a result's type and the note of an enqueue, which the migration `step_checks` has added."""
+    total = sum(ctx.step(f"pay:{n}", pay, invoice) for n, invoice in enumerate([41, 42]))
+    note.enqueue("receipt")
+    ctx.sleep("settle", "1h")
+    effects.append(f"paid {total}")
+
+
 @app.job(name="book")
 def book(ctx: Context) -> None:
     ctx.add_compensation("refund", note.prepare("refund"))
@@ -91,6 +106,7 @@ def leave_work(t: TestApp) -> None:
         note.using(batch=batch, delay="1h").enqueue("late member")
     app.schedules.put("report", note.prepare("report"), Cron("0 8 * * *"))
     saga = book.enqueue()
+    pay_all.enqueue()
     t.drain()
     t.jobs.cancel(saga.id)
     fulfil.using(key="sent signal").signal(approval, True)

@@ -1,9 +1,11 @@
-"""The database of each release can be migrated, and its waiting work is then finished (S1). See tests/upgrade."""
+"""The database of each format can be migrated, and its waiting work is then finished (S1). See tests/upgrade."""
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, make_url
@@ -11,44 +13,93 @@ from sqlalchemy import Engine, make_url
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.migrations.migration import AddColumn, CreateIndex, DropColumn, DropIndex, DropTable, Migration
 from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
 from upgrade import program
+from upgrade.formats import CHECKSUMS, KINDS, Format
 
-VERSIONS = sorted(each.parent for each in Path(program.__file__).parent.glob("*/sqlite.sql"))
-ADVICE = "add a migration; before this version's release, run `PYTHONPATH=tests .venv/bin/python -m upgrade` instead"
-
-
-def test_a_database_is_stored() -> None:
-    assert VERSIONS
+FORMATS = [Format(migration) for migration in CHECKSUMS]
+every_format = pytest.mark.parametrize("stored", FORMATS, ids=CHECKSUMS)
+ADVICE = "Stored formats never change. Add a migration, as contributing/tables.md describes."
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb", "mysql"])
-def test_every_change_of_the_tables_is_a_migration(kind: str) -> None:
+@every_format
+def test_a_stored_format_never_changes(stored: Format) -> None:
+    # contract: S1
+    assert sorted(each.name for each in stored.folder.iterdir()) == sorted(f"{kind}.sql" for kind in KINDS), ADVICE
+    assert stored.checksum() == CHECKSUMS[stored.migration], ADVICE
+
+
+def test_each_migration_has_its_format_stored() -> None:
+    # contract: S1
+    assert list(CHECKSUMS) == [each.name for each in migrations.MIGRATIONS], "Run `python -m upgrade`."
+
+
+def test_the_initial_migration_has_no_steps() -> None:
+    # contract: S1
+    assert migrations.MIGRATIONS[0] == Migration("initial", ()), ADVICE
+
+
+def names_changed_by(later: Sequence[Migration]) -> set[str]:
+    """Return the indexes, tables and `table.column`s that the steps of these migrations add or drop."""
+    names = set()
+    for step in (step for migration in later for step in migration.steps):
+        match step:
+            case AddColumn():
+                names.add(f"{step.table}.{step.column.name}")
+            case DropColumn():
+                names.add(f"{step.table}.{step.name}")
+            case CreateIndex():
+                names.add(step.index.name)
+            case DropIndex():
+                names.add(step.name)
+            case DropTable():
+                names.add(step.table)
+    return names
+
+
+def definitions(statements: Iterable[str], ignored: set[str]) -> dict[str, list[str]]:
+    """Return the lines of the DDL by table, without those that name something in `ignored`."""
+    by_table = defaultdict(list)
+    for statement in sorted(each for each in statements if not each.startswith("INSERT")):
+        table = re.search(r"(?:TABLE|ON) (rowlock_\w+)", statement)[1]
+        for line in statement.splitlines():
+            words = re.findall(r"\w+", line)
+            if ignored.isdisjoint([*words, *(f"{table}.{word}" for word in words)]) and table not in ignored:
+                by_table[table].append(line.removesuffix(","))
+    return by_table
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@every_format
+def test_the_tables_differ_from_a_format_only_by_later_migrations(stored: Format, kind: str) -> None:
     # contract: S1
     db = SqlContext("default", make_url("sqlite://"))
     db.use_server_dialect(DIALECTS[kind])
-    for version in VERSIONS:
-        stored = (version / f"{kind}.sql").read_text(encoding="utf-8")
-        if all(f"'{each.key}'" in stored for each in migrations.MIGRATIONS):
-            ddl = {statement for statement in stored.split(";\n\n") if not statement.startswith("INSERT")}
-            assert set(migrations.objects.statements(db).values()) == ddl, ADVICE
+    later = migrations.MIGRATIONS[[each.name for each in migrations.MIGRATIONS].index(stored.migration) + 1 :]
+    then = definitions(stored.statements(kind), names_changed_by(later))
+    now = definitions(migrations.objects.statements(db).values(), names_changed_by(later))
+    if later:  # a new table needs a migration, but no step
+        now = {table: lines for table, lines in now.items() if table in then}
+    assert now == then, ADVICE
 
 
 @pytest.mark.sql
-@pytest.mark.parametrize("version", VERSIONS, ids=lambda folder: folder.name)
+@every_format
 def test_waiting_work_survives_an_upgrade(
-    version: Path, dialect: str, database_url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
+    stored: Format, dialect: str, database_url: str, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: S1
     with engine.execution_options(no_parameters=True).begin() as conn:
-        for statement in (version / f"{dialect}.sql").read_text(encoding="utf-8").split(";\n\n"):
+        for statement in stored.statements(dialect):
             conn.exec_driver_sql(statement)
     with closing(Database("default", database_url)) as store:
         store.run(migrations.migrate, allow_breaking=True)
         assert store.run(migrations.check) == [], ADVICE
 
-    monkeypatch.setattr("rowlock.testing.databases._delete_all_rows", lambda *_: None)  # keep the rows
+    monkeypatch.setattr("rowlock.testing.real_jobs.find_refusal", lambda *_: None)  # accept the stored jobs
+    monkeypatch.setattr("rowlock.testing.leftovers.delete_all_rows", lambda *_: None)  # keep the rows
     program.effects.clear()
     with TestApp(program.app, engine=engine, now=program.STORED_AT) as t:
         assert not program.note.using(key="due").enqueue("duplicate").created
@@ -74,6 +125,7 @@ def test_waiting_work_survives_an_upgrade(
         "late member",
         "new",
         "nightly 02 02:00",
+        *([] if stored.migration == "initial" else ["paid 3.00"]),
         "refund",
         "report",
         "retried, attempt 2",

@@ -1,0 +1,34 @@
+"""The stored formats. Each migration makes a new one, and none ever changes, because users' databases don't."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+
+KINDS = ("sqlite", "postgresql", "mariadb", "mysql")
+CHECKSUMS = {
+    "initial": "96bb3c049d283e08921ba5ed3f5bc15741f073a1611c13d4ea0d880c6022b7fb",
+    "step_checks": "52593afef1c9225cff86b353daebdfdaabcd4d4b666fc8959d783e215539caf2",
+}
+"""By the format's last migration. Only ever add a line."""
+
+
+@dataclass(frozen=True)
+class Format:
+    """The databases that were stored when `migration` was the newest."""
+
+    migration: str
+
+    @property
+    def folder(self) -> Path:
+        return Path(__file__).with_name("0.1.0" if self.migration == "initial" else self.migration)
+
+    def statements(self, kind: str) -> list[str]:
+        return self._text(kind).split(";\n\n")
+
+    def checksum(self) -> str:
+        return hashlib.sha256("".join(map(self._text, KINDS)).encode()).hexdigest()
+
+    def _text(self, kind: str) -> str:
+        return (self.folder / f"{kind}.sql").read_text(encoding="utf-8")
