@@ -27,6 +27,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
+          fetch-depth: 0 # tests/support/released.py needs the history
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: .ci/run "$PART"
         env:
@@ -56,6 +57,10 @@ jobs:
           - celery=5.3.6
           - celery=5.6
           - celery=5.7
+          - alembic=1.13.0
+          - alembic=1.18.0
+          - alembic=1.20.0
+          - alembic # its newest release
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
