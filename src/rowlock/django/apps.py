@@ -17,10 +17,11 @@ class RowlockConfig(AppConfig):
 
     def ready(self) -> None:
         """Choose the database, and register the checks and the hooks of `migrate` and `flush`."""
-        from rowlock.django import tables
+        from rowlock.django import real_database, tables
         from rowlock.django.checks import check_configuration, check_deployment
         from rowlock.django.config import routed_alias
 
+        real_database.remember_names()
         with suppress(Exception):  # the system checks ask again, and report the error
             routed_alias()
         checks.register(check_configuration, "rowlock")

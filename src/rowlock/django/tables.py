@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db import connections
 
+from rowlock.django import real_database
 from rowlock.django.application import get_app
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.shared_database import SharedDatabase
@@ -36,11 +37,18 @@ def extend_flush(*, connection: Any, **_kwargs: object) -> None:
     flush_models = operations.execute_sql_flush
 
     def flush(statements: list[str]) -> None:
+        if db := _shared_database(connection.alias):
+            real_database.refuse_if_real(get_app(), db)
         flush_models(statements)
-        if isinstance(db := get_app().database, SharedDatabase) and db.alias == connection.alias:
+        if db:
             db.flush()
 
     operations.execute_sql_flush = flush
+
+
+def _shared_database(alias: str) -> SharedDatabase | None:
+    db = get_app().database
+    return db if isinstance(db, SharedDatabase) and db.alias == alias else None
 
 
 def _install(alias: str) -> None:

@@ -9,6 +9,7 @@ from asgiref.sync import sync_to_async
 
 from rowlock.django.application import get_app
 from rowlock.django.drain import Drain
+from rowlock.django.real_database import refuse_if_real
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import ArgumentError, KitError
 from rowlock.model.helpers.durations import Duration
@@ -43,7 +44,7 @@ def drain(limit: int = MAX_LIMIT, *, task: Any = None, schedules: bool = True, a
 
     Raises:
         BaseException: The first exception of a task, after all due tasks have run.
-        KitError: This isn't called by a test.
+        KitError: This isn't called by a test, or the test runs on the real database and finds jobs there.
     """
     app = get_app()
     db = _database()
@@ -80,6 +81,7 @@ def advance(delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetim
     db = _database()
     if db.frozen_at is not None:
         raise KitError("advance() can't be called in a task. Call it in the test, between two drains.")
+    refuse_if_real(get_app(), db)
     now = db.now()
     db.advance(FrozenClock(now).time_after(delta, parts) - now)
     return db.now()

@@ -1,48 +1,53 @@
-"""Keep a test with `connection=` from committing the deletion of real jobs.
+"""Let a test with `connection=` run on a real PostgreSQL database, without harm to its jobs.
 
-The kit empties Rowlock's tables inside the test's transaction. That harms no live worker's jobs unless the transaction
-commits, so the kit refuses the commit, and not the test.
+The kit hides those jobs by deleting them inside the test's transaction, so that transaction must never commit. Only
+PostgreSQL can be told to refuse every commit, also one that SQLAlchemy doesn't see.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
-from contextlib import ExitStack
-from typing import Any
+from secrets import token_hex
 
-from sqlalchemy import Connection
+from sqlalchemy import Boolean, Connection, literal_column, text
 
 from rowlock.errors import KitError
-from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.driver import connection_events
+from rowlock.testing.leftovers import JOB_TIMES
 
-_LEADING_COMMENTS = r"(?:\s|/\*.*?\*/|(?:--|\#)[^\n]*)*+"
+# A visible row whose writer is still in progress is this transaction's own. `xmin` has only the low 32 bits of the
+# writer's id. A savepoint's id is a little higher than its transaction's, and txid_status fails for a future one.
+_XMIN_DISTANCE = "((CAST(CAST(xmin AS text) AS bigint) - txid_current()) & 4294967295)"
+IS_COMMITTED = literal_column(
+    f"CASE WHEN {_XMIN_DISTANCE} > 100000000 THEN TRUE"
+    f" ELSE txid_status(txid_current() + {_XMIN_DISTANCE}) <> 'in progress' END",
+    Boolean,
+)
+"""The condition for a row that another transaction has written."""
 
 
-def refuse_commits(conn: Connection, catalog: CatalogHooks, reason: str) -> Callable[[], None]:
-    """Make commits on `conn` raise `KitError`, with `reason`. Return a function that allows them again."""
-    committing = re.compile(rf"{_LEADING_COMMENTS}(?:{catalog.committing_statements})\b", re.IGNORECASE | re.DOTALL)
-    message = f"This would commit the test's transaction. {reason}"
-    newer_savepoints: set[str] = set()
+class CommitGuard:
+    """A guard that makes a connection's commits fail, until the current savepoint is rolled back."""
 
-    def refuse_commit(_conn: Connection) -> None:
+    def __init__(self, conn: Connection, reason: str) -> None:
+        self.reason = reason
+        """Why the database counts as real, and what to do."""
+        self._conn = conn
+        self._cursor = f"rowlock_{token_hex(8)}"
+        self._message = f"This would commit the test's transaction. {reason}"
+        # A commit runs the query of each held cursor, and this one fails with the message. A deferred constraint would
+        # need a table, and would also fail a test's SET CONSTRAINTS. `concat` keeps the planner from trying the cast.
+        query = "SELECT CAST(concat(CAST(:message AS text)) AS integer)"
+        conn.execute(text(f"DECLARE {self._cursor} CURSOR WITH HOLD FOR {query}"), {"message": self._message})
+        self.remove_listener = connection_events.listen(conn, "commit", self._refuse_commit)
+
+    def hide_real_jobs(self) -> None:
+        """Delete the jobs that others have committed since the last call. Raises `KitError` if the guard has ended."""
+        if not self._conn.scalar(text("SELECT 1 FROM pg_cursors WHERE name = :name"), {"name": self._cursor}):
+            raise KitError(f"The test's transaction has ended, so other jobs are visible again. {self.reason}")
+        for column in JOB_TIMES:
+            self._conn.execute(column.table.delete().where(IS_COMMITTED))
+
+    def _refuse_commit(self, conn: Connection) -> None:
+        """Raise `KitError` for a commit that SQLAlchemy sees, because the server's error talks about an integer."""
         conn.connection.rollback()  # after a failed commit, SQLAlchemy would leave the transaction open in the pool
-        raise KitError(message)
-
-    def check_statement(_conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
-        if committing.match(statement):
-            raise KitError(message)
-        if statement.startswith("SAVEPOINT "):  # SQLAlchemy's event for this comes before it has chosen the name
-            newer_savepoints.add(statement.removeprefix("SAVEPOINT "))
-
-    def check_release(_conn: Connection, name: str, _context: None) -> None:
-        if name not in newer_savepoints:  # on SQLite, releasing the outermost savepoint commits
-            raise KitError(message)
-
-    catalog.make_commit_fail(conn, message)  # SQLAlchemy's events don't see a commit on the driver's connection
-    listeners = ExitStack()
-    listeners.callback(connection_events.listen(conn, "commit", refuse_commit))
-    listeners.callback(connection_events.listen(conn, "before_cursor_execute", check_statement))
-    listeners.callback(connection_events.listen(conn, "release_savepoint", check_release))
-    return listeners.close
+        raise KitError(self._message)

@@ -6,6 +6,7 @@ Every run of pytest loads this module, so it imports the rest of Rowlock only wh
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from rowlock.app import App
     from rowlock.testing.case import TestApp
 
+LOADED_S = os.times().elapsed
+"""The start of the test run, on a clock that tests don't freeze."""
 MARKER = (
     "rowlock(server, *, now, leases, allow_failures): run rowlock_test on a database server (postgresql, mariadb, "
     "mysql) instead of SQLite files. The other arguments go to TestApp."

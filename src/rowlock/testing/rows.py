@@ -18,7 +18,8 @@ from rowlock.model.messages.error_text import error_class
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.time_zones import as_utc
-from rowlock.testing.databases import ConnectionDatabase
+from rowlock.testing.commit_guard import IS_COMMITTED
+from rowlock.testing.connection_database import ConnectionDatabase
 
 
 def with_existing_tables(
@@ -31,7 +32,8 @@ def with_existing_tables(
 def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -> bool:
     """Return whether the subscription's table exists.
 
-    Raises `KitError` for a table that lacks a column, or if there is no table for its dead letter.
+    Raises `KitError` for a table that lacks a column, or if there is no table for its dead letter. In a real
+    database, also raises it if the table has waiting rows that the test hasn't written.
     """
     queue = _table_queue(db, subscription)
     dead_letter = subscription.dead_letter
@@ -47,6 +49,12 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
             f"{refused} The test kit doesn't create queue tables. Create them on {place}, for example with "
             "Base.metadata.create_all(…)."
         ) from None
+    if isinstance(db, ConnectionDatabase) and db.guard:
+        real_rows = sa.select(queue.id).where(*queue.open, IS_COMMITTED)
+        if conn.execute(real_rows.limit(1)).first():
+            raise KitError(
+                f"drain() would run rows of {queue.table.name} that this test hasn't written. {db.guard.reason}"
+            )
     return True
 
 

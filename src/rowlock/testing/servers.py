@@ -20,6 +20,7 @@ from rowlock.model.messages.masking import masked_url
 from rowlock.store.connections.engines import plain_engine
 from rowlock.store.connections.targets import url_of
 from rowlock.store.sql_context import SqlContext
+from rowlock.testing import run_end
 
 VARIABLES = {
     "postgresql": "ROWLOCK_TEST_POSTGRES_URL",
@@ -44,6 +45,7 @@ def new_database(kind: str) -> Generator[URL]:
     try:
         yield server.set(database=name)
     finally:
+        run_end.forget(name)
         _execute(server, f"DROP DATABASE {name}{' WITH (FORCE)' if kind == 'postgresql' else ''}")
 
 

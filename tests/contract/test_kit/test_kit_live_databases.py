@@ -1,11 +1,10 @@
-"""`TestApp` deletes jobs. It says so wherever `engine=` is recommended, and spares a database in use (X1)."""
+"""`TestApp` spares a database that a live worker serves, and guards a transaction on PostgreSQL (X1)."""
 
 from __future__ import annotations
 
-import ast
 import signal
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import sqlalchemy as sa
 import time_machine
 from sqlalchemy.orm import Session
 
-from rowlock import App, testing
+from rowlock import App
 from rowlock.errors import KitError, WrongDatabase
 from rowlock.store import schema, workers
 from rowlock.testing import TestApp
@@ -29,6 +28,9 @@ REMIND = """
 @jobs.job(name="remind", max_attempts=1, timeout=30)
 def remind() -> None: ...
 """
+
+
+ON_POSTGRESQL = pytest.mark.databases("postgresql", reason="X1: only PostgreSQL can be told to refuse a commit")
 
 
 def write_heartbeat(app: App, worker: str, *, age: timedelta = timedelta(0)) -> None:
@@ -94,14 +96,24 @@ def real_id(app: App, ping: Any) -> int:
 
 
 @pytest.mark.sql
+@pytest.mark.databases("sqlite", "mariadb", "mysql", reason="X1: PostgreSQL refuses the commit instead")
+def test_a_connection_is_refused_beside_a_live_worker(app: App, engine: sa.Engine, real_id: int) -> None:
+    # contract: X1
+    with engine.connect() as connection:
+        with pytest.raises(KitError, match=r"elsewhere:1-a.*Create an empty"), TestApp(app, connection=connection):
+            pass
+        connection.commit()
+    assert stored_ids(app) == [real_id]
+
+
+@pytest.mark.sql
+@ON_POSTGRESQL
 def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa.Engine, real_id: int) -> None:
     # contract: X1
     with engine.connect() as connection:
         with TestApp(app, connection=connection) as t, Session(connection) as session:
             ping.using(session).enqueue()
             session.execute(sa.text("/* COMMIT */ CREATE TEMPORARY TABLE scratch (id integer)"))
-            is_mysql = engine.name in ("mysql", "mariadb")
-            session.execute(sa.text("DROP TEMPORARY TABLE scratch" if is_mysql else "DROP TABLE scratch"))
             session.commit()  # only ends a savepoint
             assert t.drain() == 1
         connection.commit()
@@ -111,11 +123,11 @@ def test_a_test_that_rolls_back_is_never_refused(app: App, ping: Any, engine: sa
 COMMITS: dict[str, Callable[[Session], object]] = {
     "session": Session.commit,
     "connection": lambda session: session.connection().commit(),
-    "statement": lambda session: session.execute(sa.text("-- done\n /* at last */ commit")),
 }
 
 
 @pytest.mark.sql
+@ON_POSTGRESQL
 @pytest.mark.parametrize("way", COMMITS)
 def test_a_commit_is_refused_beside_a_live_worker(app: App, engine: sa.Engine, real_id: int, way: str) -> None:
     # contract: X1
@@ -127,7 +139,7 @@ def test_a_commit_is_refused_beside_a_live_worker(app: App, engine: sa.Engine, r
     assert stored_ids(app) == [real_id]
 
 
-@pytest.mark.parametrize("way", ["session", "connection"])
+@pytest.mark.parametrize("way", COMMITS)
 def test_a_commit_is_allowed_without_a_worker(app: App, ping: Any, engine: sa.Engine, way: str) -> None:
     # contract: X1
     with Session(engine) as session, TestApp(app, connection=session.connection()):
@@ -136,7 +148,7 @@ def test_a_commit_is_allowed_without_a_worker(app: App, ping: Any, engine: sa.En
     assert stored_ids(app) == [job.id]
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="X1: the kit can't use a connection of aiosqlite")
+@ON_POSTGRESQL
 async def test_an_async_commit_is_refused(app: App, async_engine: Any, real_id: int) -> None:
     # contract: X1
     async with async_engine() as engine, engine.connect() as connection:
@@ -149,43 +161,76 @@ async def test_an_async_commit_is_refused(app: App, async_engine: Any, real_id: 
     assert stored_ids(app) == [real_id]
 
 
-def test_the_release_of_an_older_savepoint_is_refused(app: App, engine: sa.Engine, real_id: int) -> None:
+@ON_POSTGRESQL
+@pytest.mark.filterwarnings("ignore:nested transaction already deassociated")
+def test_the_release_of_an_older_savepoint_keeps_the_guard(app: App, engine: sa.Engine, real_id: int) -> None:
     # contract: X1
-    with engine.connect() as connection, connection.begin() as outer:
+    with engine.connect() as connection:
+        connection.begin()
         session = Session(connection, join_transaction_mode="create_savepoint")
-        with pytest.raises(KitError), TestApp(app, connection=session.connection()):
-            session.commit()
-        outer.rollback()
+        with suppress(sa.exc.DBAPIError), TestApp(app, connection=session.connection()):
+            session.commit()  # releases the kit's savepoint, too, so the kit can't roll back to it
+        with pytest.raises(KitError, match="elsewhere:1-a"):
+            connection.commit()
     assert stored_ids(app) == [real_id]
 
 
+@ON_POSTGRESQL
 def test_a_commit_after_the_test_is_refused_if_the_deletion_is_pending(
     app: App, engine: sa.Engine, real_id: int
 ) -> None:  # contract: X1
     with engine.connect() as connection:
         with TestApp(app, connection=connection), Session(connection, join_transaction_mode="control_fully") as session:
             session.connection()
-            with pytest.raises(KitError):
-                session.commit()  # SQLAlchemy then takes the kit's savepoint for ended
+            session.commit()  # releases the kit's savepoint
         with pytest.raises(KitError):
             connection.commit()
     assert stored_ids(app) == [real_id]
 
 
-@pytest.mark.sql
-@pytest.mark.databases("mariadb", "mysql", reason="S1: on other databases, DDL is transactional")
-@pytest.mark.parametrize(
-    "statement", ["\nCREATE TABLE late (id integer)", "drop table if exists late", "BEGIN", "SET @@autocommit = 1"]
-)
-def test_an_implicit_commit_is_refused(app: App, engine: sa.Engine, real_id: int, statement: str) -> None:
+@ON_POSTGRESQL
+@pytest.mark.parametrize("statement", ["-- done\n /* at last */ commit", "END", "SELECT 1; COMMIT AND CHAIN"])
+def test_a_committing_statement_fails(app: App, engine: sa.Engine, real_id: int, statement: str) -> None:
     # contract: X1
-    with engine.connect() as connection, TestApp(app, connection=connection), pytest.raises(KitError):
-        connection.exec_driver_sql(statement)
+    with engine.connect() as connection, TestApp(app, connection=connection):
+        with pytest.raises(sa.exc.DBAPIError, match=r"This would commit .*elsewhere:1-a"):
+            connection.exec_driver_sql(statement)
+        connection.rollback()
     assert stored_ids(app) == [real_id]
 
 
+@ON_POSTGRESQL
+@pytest.mark.parametrize("by_driver", [False, True])
+def test_a_drain_after_a_rollback_is_refused(app: App, engine: sa.Engine, real_id: int, by_driver: bool) -> None:
+    # contract: X1
+    with engine.connect() as connection, TestApp(app, connection=connection) as t:
+        (connection.connection if by_driver else connection).rollback()
+        t.advance(days=1)
+        with pytest.raises(KitError, match="transaction has ended"):
+            t.drain()
+        connection.connection.commit()
+        connection.rollback()
+    assert app.jobs.get(real_id).attempt == 0
+
+
 @pytest.mark.sql
-@pytest.mark.databases("postgresql", reason="X1: only PostgreSQL can be told to refuse a commit")
+@ON_POSTGRESQL
+@pytest.mark.usefixtures("real_id")
+def test_a_job_that_arrives_during_the_test_stays_hidden(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: X1
+    with closing(App(engine, max_attempts=1, timeout=30)) as server:
+        servers_ping = server.job(name=ping.name)(ping.handler)
+        with engine.connect() as connection, TestApp(app, connection=connection) as t:
+            own = ping.enqueue()
+            real = servers_ping.enqueue()
+            t.advance(days=1)
+            assert t.drain() == 1
+            assert stored_ids(app) == [own.id]
+    assert app.jobs.get(real.id).attempt == 0
+
+
+@pytest.mark.sql
+@ON_POSTGRESQL
 def test_a_commit_on_the_drivers_connection_fails(app: App, engine: sa.Engine, real_id: int) -> None:
     # contract: X1
     @app.job(max_attempts=1, timeout=30, transactional=True)
@@ -225,19 +270,10 @@ def test_the_advice_for_the_real_engine_keeps_the_real_jobs(app: App, ping: Any,
     # contract: X1
     real = ping.enqueue()
     with TestApp(app) as t:
-        advice = r"use t\.engine\(\) .* only for tests, .*engine=.* deletes its jobs"
+        advice = r"use t\.engine\(\) .* only for tests, .*engine="
         with Session(engine) as session, pytest.raises(WrongDatabase, match=advice):
             ping.using(session).enqueue()
         with Session(t.engine()) as session, session.begin():
             ping.using(session).enqueue()
         assert t.drain() == 1
     assert stored_ids(app) == [real.id]
-
-
-def test_each_message_that_recommends_an_engine_says_that_it_deletes_jobs() -> None:
-    # contract: X1
-    trees = [ast.parse(path.read_bytes()) for path in Path(testing.__file__).parent.glob("*.py")]
-    values = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
-    messages = [value for value in values if isinstance(value, str) and "engine=" in value]
-    assert messages
-    assert [message for message in messages if "deletes" not in message] == []
