@@ -77,6 +77,11 @@ class ForeignKey:
     relatives: tuple[TableName, ...] = ()
     """Other tables that show the referring rows: on PostgreSQL, the table's partitions and the tables above it."""
 
+    @property
+    def may_cascade(self) -> bool:
+        """Whether a DELETE takes the referring rows with it, or the server doesn't tell."""
+        return self.on_delete in (OnDelete.CASCADE, OnDelete.UNKNOWN)
+
     def is_from(self, tables: Collection[TableName]) -> bool:
         """Return whether the referring rows can belong to one of the tables."""
         return any(each.is_in(tables) for each in (self.table, *self.relatives))
@@ -85,6 +90,24 @@ class ForeignKey:
 def name_of(conn: Connection, table: Table) -> TableName:
     """Return the name under which this connection addresses a table."""
     return TableName(conn.schema_for_object(table), f"{table.name}")  # convert SQLAlchemy's str subclass
+
+
+def with_translated(conn: Connection, tables: Collection[TableName]) -> set[TableName]:
+    """Return the declared names, and those that this connection's `schema_translate_map` makes of them."""
+    schemas: Mapping[str | None, str | None] = conn.get_execution_options().get("schema_translate_map") or {}
+    return {*tables, *(TableName(schemas[each.schema], each.name) for each in tables if each.schema in schemas)}
+
+
+def keys_met_by_delete(conn: Connection, db: SqlContext, table: TableName) -> list[ForeignKey]:
+    """Return the foreign keys to a table, and those to each table that a DELETE in it may cascade to."""
+    keys: list[ForeignKey] = []
+    reached = [table]
+    for parent in reached:
+        for key in keys_to(conn, db, parent):
+            keys.append(key)
+            if key.may_cascade and key.table not in reached:
+                reached.append(key.table)
+    return keys
 
 
 def keys_to(conn: Connection, db: SqlContext, table: TableName) -> list[ForeignKey]:

@@ -322,7 +322,7 @@ def test_an_idle_sweep_is_silent_and_a_violation_is_logged_once(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: N5, N8
-    settings = {"database": {"default": {"url": database.url}}, "retention": {"overrides": {"rowlock_job": "never"}}}
+    settings = {"database": {"default": {"url": database.url}}, "retention": {"overrides": {"rowlock_meta": "7d"}}}
     app = app_factory(settings=settings)
 
     async def thrice() -> list[SweepReport | None]:
@@ -336,7 +336,7 @@ def test_an_idle_sweep_is_silent_and_a_violation_is_logged_once(
         reports = asyncio.run(thrice())
     assert [len(report.violations) for report in reports if report is not None] == [1, 1, 1]
     assert len(caplog.records) == 1
-    assert "retention.overrides.rowlock_job" in caplog.text
+    assert "retention.overrides.rowlock_meta" in caplog.text
 
 
 @pytest.mark.databases("sqlite", reason="one file, one lock")

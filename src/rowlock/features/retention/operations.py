@@ -35,8 +35,11 @@ class RetentionView:
         return plans
 
     def violations(self) -> list[str]:
-        """Return a message for each override in the settings that is rejected."""
-        violations = lifecycles_of(self._app).unknown_overrides(self._app.settings.retention.overrides)
+        """Return a message for each override in the settings that is rejected.
+
+        One that is invalid, ambiguous or names no table also keeps workers from starting.
+        """
+        violations = lifecycles_of(self._app).override_refusals(self._app.settings.retention.overrides)
         for db in self._app.databases.values():
             violations += [each.violation for each, _ in self._tables_with_floors(db) if each.violation is not None]
         return list(dict.fromkeys(violations))
