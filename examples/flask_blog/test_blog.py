@@ -1,4 +1,5 @@
 from pathlib import Path
+from uuid import uuid4
 
 import flask_migrate
 import pytest
@@ -31,15 +32,16 @@ def test_an_export_has_the_posts_of_its_author(app, t):
     client = app.test_client()
     for author, body in ("ann", "Hello"), ("bob", "Hi"), ("ann", "Bye"):
         client.post(f"/authors/{author}/posts", data={"body": body})
-    assert client.post("/authors/ann/exports").json == {"id": 1}
-    assert client.get("/exports/1").json == {"state": "pending", "done": 0}
+    url = f"/exports/{client.post('/authors/ann/exports').json['id']}"
+    assert client.get("/exports/1").status_code == 404
+    assert client.get(url).json == {"state": "pending", "done": 0}
     assert t.drain() == 1
     db.session.rollback()  # the job has written in a session of its own
-    assert client.get("/exports/1").json["text"] == "Your posts\n- Hello\n- Bye"
+    assert client.get(url).json["text"] == "Your posts\n- Hello\n- Bye"
 
 
 def test_a_rollback_leaves_no_job(t):
-    export_posts.using(db.session).enqueue(1)
+    export_posts.using(db.session).enqueue(uuid4())
     db.session.rollback()
     t.refute_enqueued(export_posts)
 

@@ -110,7 +110,8 @@ def test_a_handlers_commit_is_removed(shop: Shop) -> None:
 def test_an_enqueue_moves_into_a_step_while_a_job_waits(shop: Shop, is_async: bool) -> None:  # contract: U27
     def sale(ctx: Context, n: int) -> None:
         def write() -> None:
-            shop.day.enqueue(n)
+            with shop.t.app.batch(then=shop.day.prepare(n)):  # a plain enqueue would be saved
+                pass
 
         if not is_corrected:
             write()
@@ -120,7 +121,8 @@ def test_an_enqueue_moves_into_a_step_while_a_job_waits(shop: Shop, is_async: bo
 
     async def async_sale(ctx: Context, n: int) -> None:
         async def write() -> None:
-            await shop.day.aenqueue(n)
+            async with shop.t.app.batch(then=shop.day.prepare(n)):
+                pass
 
         if not is_corrected:
             await write()

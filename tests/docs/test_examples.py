@@ -100,8 +100,8 @@ WEB = {
 from blog import create_app
 client = create_app().test_client()
 client.post("/authors/ann/posts", data={"body": "Hello"})
-client.post("/authors/ann/exports")
-wait_until(lambda: client.get("/exports/1").json.get("text") == "Your posts\\n- Hello")
+id = client.post("/authors/ann/exports").json["id"]
+wait_until(lambda: client.get(f"/exports/{id}").json.get("text") == "Your posts\\n- Hello")
 """,
     ),
     "fastapi_shop": (

@@ -179,14 +179,12 @@ def test_a_django_task_writes_to_its_tenant(recipe: Recipe, django_tenants: str,
     recipe.table.write("CREATE TABLE shop_tenant (id serial, schema_name text)")
     set_up_django(recipe, "mysite")
     recipe.script("""
-from django.contrib import admin
 from shop import models, signup, tasks, tenants
 with models.Tenant.objects.create(schema_name="acme"):
     for _ in range(2):
         tasks.create_team.using(key=tenants.for_tenant("team:1")).enqueue("Sales")
     signup.sign_up("ann")
 tasks.create_team.using(key=tenants.for_tenant("team:1")).enqueue("Staff")
-assert not admin.site.is_registered(tenants.Job)
 """)
     recipe.plan(fault, "create_team(Sales")
     assert recipe.finish() == {"succeeded": 3}

@@ -171,5 +171,5 @@ def test_the_foundations_hold(
 
     if profile is PROFILES["supabase"]:  # the examples have installed a second set of tables, in `public`
         with engine.connect() as conn:
-            assert conn.scalar(sa.select(sa.func.has_table_privilege("anon", "public.rowlock_job", "INSERT")))
-            assert not conn.scalar(sa.select(sa.func.has_table_privilege("anon", "jobs.rowlock_job", "SELECT, INSERT")))
+            for table in ("public.rowlock_job", "jobs.rowlock_job"):
+                assert not conn.scalar(sa.select(sa.func.has_table_privilege("anon", table, "SELECT, INSERT")))

@@ -127,6 +127,7 @@ class PublicCalls:
     def _optional(self, label: str) -> dict[str, Any]:
         """Return what else a method needs to get as far as its statements."""
         by_method = {
+            r"StoredJobs\.a?get": {"job": self._job.name, "key": "held"},
             r"StoredJobs\.a?update": {"key": "held", "priority": 1},
             r"StoredJobs\.a?(cancel|prioritize|purge|replay|rerun|run_now)": {"queue": "spare"},
             # With a taken key, the job's own INSERT can't fail before the batch's is sent.

@@ -27,12 +27,15 @@ PRIVATE = {
     "sqlalchemy.engine:Connection": "_handle_dbapi_exception _has_events",
     "sqlalchemy.engine:Engine": "_has_events",
     "sqlalchemy.engine.default:DefaultDialect": "_on_connect_isolation_level",
+    "sqlalchemy.orm.base": "_sa_class_manager _sa_instance_state",
     "sqlalchemy.orm:Session": "_close_impl _merge",
     "sqlalchemy.pool:Pool": "_create_connection _creator _dialect _dispatch _do_get _do_return_conn _invalidate"
     " _pre_ping _recycle _reset_on_return",
     "sqlalchemy.pool:Pool._creator.fset": "_invoke_creator",
     "sqlalchemy.schema:SchemaItem": "_use_schema_map",
     "sqlalchemy.util": "await_only greenlet_spawn",  # the whole module is private
+    "alembic.autogenerate.api:AutogenContext": "_name_filters _object_filters",
+    "alembic.util:Dispatcher": "_registry",
     # Drivers
     "asyncmy.connection:Connection": "_client_flag _request_authentication _ssl_context _transport server_capabilities",
     "asyncpg:Connection": "_cancel_current_command _check_open _config _execute _get_statement _loop _protocol"
@@ -69,6 +72,7 @@ ADDED_IN = {
 PUBLIC = {"_asdict", "_exit", "_fields", "_get_current_object", "_make", "_mapping", "_replace", "_types_namespace"}
 """Documented despite their underscore: by named tuples, `os`, Werkzeug's proxies, SQLAlchemy's rows and pydantic."""
 PUBLIC |= {"_base_manager", "_meta"}  # and by Django's models
+PUBLIC |= {"_name_"}  # and by `enum`
 
 LISTED = [(owner, name) for owner, names in PRIVATE.items() for name in names.split()]
 SOURCE = Path(rowlock.__file__).parent

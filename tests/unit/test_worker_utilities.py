@@ -284,7 +284,7 @@ async def test_the_task_factory_is_chained_reference_counted_and_uninstalled() -
     stray_tasks.install(loop)
     await asyncio.create_task(asyncio.sleep(0))
     assert made[-1].__name__ == "sleep", "outside of an attempt nothing is wrapped"
-    blamed = SimpleNamespace(errors=[])
+    blamed = SimpleNamespace(errors=[], steps=None)
     blamed.fail_from_task = blamed.errors.append
     stray_tasks.current.set(blamed)
 
@@ -305,7 +305,7 @@ async def test_a_task_that_is_cancelled_before_its_start_leaves_no_coroutine_to_
     """contract: R4"""
     loop = asyncio.get_running_loop()
     stray_tasks.install(loop)
-    stray_tasks.current.set(SimpleNamespace())
+    stray_tasks.current.set(SimpleNamespace(steps=None))
     keep_alive = asyncio.Event().wait()
     task = asyncio.create_task(keep_alive)
     task.cancel()

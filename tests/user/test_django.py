@@ -49,6 +49,90 @@ def test_other_test_runners(command: str, tmp_path: Path) -> None:  # contract: 
 
 
 @pytest.mark.rest
+def test_tests_on_the_real_database_spare_its_jobs(database: Database, tmp_path: Path) -> None:  # contract: G4, X1
+    site = Site(tmp_path, database.url)
+    site.run("tasks.echo.enqueue('real'); Note.objects.create()", migrate=True)
+    site.run(
+        """
+        import pytest
+        from django.core.management import call_command
+        from django.test.utils import setup_test_environment
+        from rowlock.django.testing import advance, drain
+        from rowlock.errors import KitError
+
+        setup_test_environment()
+        for call in drain, lambda: advance(hours=1), lambda: call_command("flush", interactive=False):
+            with pytest.raises(Exception) as raised:
+                call()
+            assert isinstance(raised.value.__cause__ or raised.value, KitError), raised.value
+        assert [job.attempt for job in app.jobs.list().items] == [0]
+        assert Note.objects.count() == 1
+        """
+    )
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize(("name", "is_real"), [("other.db", True), ("kept.db", False), ("kept_2.db", False)])
+def test_only_djangos_own_test_database_may_have_older_jobs(tmp_path: Path, name: str, is_real: bool) -> None:
+    # contract: G4, X1
+    site = Site(tmp_path, f"sqlite:///{tmp_path}/real.db", settings=f"DB['TEST'] = {{'NAME': '{tmp_path}/kept.db'}}")
+    switch = f"from django.db import connection; connection.settings_dict['NAME'] = '{tmp_path}/{name}'\n"
+    site.run(switch + "from django.core.management import call_command as c; c('migrate'); tasks.echo.enqueue('old')")
+    outcome = "pytest.raises(KitError, drain).match('before this test run')" if is_real else "assert drain() == 1"
+    site.run(
+        f"""
+        import pytest
+        from django.test.utils import setup_test_environment
+        from rowlock.django.testing import drain
+        from rowlock.errors import KitError
+
+        setup_test_environment()
+        {switch}
+        {outcome}
+        """
+    )
+
+
+@pytest.mark.rest
+def test_a_test_that_changes_the_installed_apps_keeps_the_test_database(tmp_path: Path) -> None:  # contract: G4, X1
+    site = Site(tmp_path, f"sqlite:///{tmp_path}/real.db", settings=f"DB['TEST'] = {{'NAME': '{tmp_path}/kept.db'}}")
+    prelude = "from django.test import utils; utils.setup_test_environment(); utils.setup_databases(0, 0, keepdb=True)"
+    site.run(f"{prelude}; tasks.echo.enqueue('left by an earlier run')")
+    site.run(
+        f"""
+        {prelude}
+        from django.apps import apps
+        from django.db import connection
+        from rowlock.django.testing import drain
+
+        with utils.modify_settings(INSTALLED_APPS={{"append": "django.contrib.humanize"}}):
+            assert drain() == 1
+        apps.set_available_apps(["shop"])
+        connection.ops.execute_sql_flush([])
+        assert not app.jobs.list().items
+        """
+    )
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("name", ["kept.db", "real.db"])
+def test_a_job_from_a_frozen_past_is_not_real(tmp_path: Path, name: str) -> None:  # contract: G4, X1
+    script = """
+        import time_machine
+        from django.test.utils import setup_databases, setup_test_environment
+        from rowlock.django.testing import drain
+
+        setup_test_environment()
+        setup_databases(0, interactive=False, keepdb=True)
+        with time_machine.travel("2020-01-01"):
+            tasks.echo.enqueue("a test")
+            assert drain() == 1
+        """
+    settings = f"DB['TEST'] = {{'NAME': '{tmp_path}/{name}'}}"
+    Site(tmp_path, f"sqlite:///{tmp_path}/real.db", settings=settings).run(script)
+
+
+@pytest.mark.rest
 def test_tasks_are_found_in_nested_packages(tmp_path: Path) -> None:  # contract: G2
     site = Site(tmp_path, f"sqlite:///{tmp_path}/real.db")
     folder = site.folder / "shop/tasks"

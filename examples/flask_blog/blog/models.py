@@ -1,3 +1,5 @@
+from uuid import uuid4
+
 from blog.extensions import db
 
 
@@ -8,7 +10,7 @@ class Post(db.Model):
 
 
 class Export(db.Model):
-    id = db.Column(db.Integer, primary_key=True)
+    id = db.Column(db.Uuid, primary_key=True, default=uuid4)  # it is in the URL, so nobody must guess it
     author = db.Column(db.String(80), nullable=False)
     job_id = db.Column(db.BigInteger)
     text = db.Column(db.Text)

@@ -1,3 +1,5 @@
+from uuid import UUID
+
 from flask import current_app
 
 from blog.extensions import db, jobs
@@ -6,7 +8,7 @@ from rowlock import current_context
 
 
 @jobs.job
-def export_posts(export_id, bullet="-"):
+def export_posts(export_id: UUID, bullet="-"):
     export = db.session.get(Export, export_id)
     posts = db.session.scalars(db.select(Post).filter_by(author=export.author).order_by(Post.id)).all()
     lines = [current_app.config["EXPORT_TITLE"]]

@@ -25,7 +25,7 @@ def start_export(author):
     return {"id": export.id}, 202
 
 
-@views.get("/exports/<int:id>")
+@views.get("/exports/<uuid:id>")
 def show_export(id):
     export = db.get_or_404(Export, id)
     if export.text is not None:

@@ -36,8 +36,8 @@ Restart = Annotated[
     bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
 ]
 _FORCE_HELP = (
-    "For replay, also retry the failed step that `jobs explain` names. For cancel, interrupt a step. For cancel, purge "
-    "and --restart, drop a saga's compensations."
+    "For replay, also retry the failed step that `jobs explain` names, or overrule the check that has stopped a "
+    "workflow. For cancel, interrupt a step. For cancel, purge and --restart, drop a saga's compensations."
 )
 Force = Annotated[bool, typer.Option("--force", help=_FORCE_HELP)]
 To = Annotated[int, typer.Option("--to", min=0, max=PRIORITY_MAX, help="The new priority. Smaller runs first.")]
@@ -116,8 +116,9 @@ replay = _build_command(
     "replayed",
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
-    Pass an ID, or at least one filter. Every given filter must match. If another job holds the same key by now, the job
-    stays as it is and counts as a conflict. Before it changes several jobs, the command asks, unless --yes is given.
+    Pass an ID, or at least one filter. Each filter takes one value, and all must match. If another job holds the same
+    key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, the command asks,
+    unless --yes is given.
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
@@ -144,8 +145,8 @@ purge = _build_command(
     "purged",
     """Delete dead and blocked jobs.
 
-    Pass an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
-    asks, unless --yes is given. It reports its progress on stderr.
+    Pass an ID, or at least one filter. Each filter takes one value, and all must match. Before it deletes several
+    jobs, the command asks, unless --yes is given. It reports its progress on stderr.
 
     Unfinished sagas, and their compensations' own jobs, stay unless --force is given. It drops their compensations.
 
@@ -161,10 +162,10 @@ cancel = _build_command(
     "cancelled",
     """Cancel pending and running jobs.
 
-    Pass an ID, or at least one filter. Every given filter must match. A pending job is cancelled at once. For a
-    running one, its worker is asked to stop the handler, and sees this within a poll. The job is then cancelled and
-    never tried again, unless the handler has completed its work. Before it cancels several jobs, the command asks,
-    unless --yes is given.
+    Pass an ID, or at least one filter. Each filter takes one value, and all must match. A pending job is cancelled at
+    once. For a running one, its worker is asked to stop the handler, and sees this within a poll. The job is then
+    cancelled and never tried again, unless the handler has completed its work. Before it cancels several jobs, the
+    command asks, unless --yes is given.
 
     A job with compensations runs them first, unless --force is given. It can also be cancelled while it is dead or
     blocked, by its ID or --key, or with that --state. Past its point of no return, only --force cancels it.
@@ -224,8 +225,6 @@ rerun = _build_command(
 
 def parse_id_and_app(first: str | None, second: str | None) -> tuple[int | None, str | None]:
     """Return the ID and the application of `[ID] [APP]`, where either may be missing. Raises CommandError."""
-    if first == "":  # an unset variable of the shell
-        raise CommandError("The first argument is empty. Pass a job ID, or leave it out.")
     id = None if first is None else parsed_job_id(first)
     if first is None or (second is None and id is None and not first.isdecimal()):
         return None, first

@@ -12,6 +12,7 @@ from rowlock.cli import batches, bulk, celery, jobs, limits, output, queues, sch
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
+from rowlock.cli.dropped_values import refuse_dropped_values
 from rowlock.cli.enqueue import enqueue
 from rowlock.cli.health import health
 from rowlock.cli.migrate import migrate
@@ -36,10 +37,18 @@ class _Command(TyperCommand):
     def get_params(self, ctx: Any) -> list[Any]:
         return _hide_flag_types(super().get_params(ctx))
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        refuse_dropped_values(ctx, args)
+        return super().parse_args(ctx, args)
+
 
 class _Group(TyperGroup):
     def get_params(self, ctx: Any) -> list[Any]:
         return _hide_flag_types(super().get_params(ctx))
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        refuse_dropped_values(ctx, args)
+        return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if args[0] == "worker" and ctx.parent is None and not ctx.resilient_parsing:  # Typer would suggest `workers`
@@ -63,7 +72,9 @@ def _build_group(help: str, **commands: Callable[..., Any]) -> typer.Typer:
 _HELP = """Durable jobs in the database you already have.
 
 Most commands take an APP: the module:name of a rowlock.App, for example newsroom.main:app. The default is \
-$ROWLOCK_APP, or app under \\[tool.rowlock] in the pyproject.toml of the current directory."""
+$ROWLOCK_APP, or app under \\[tool.rowlock] in the pyproject.toml of the current directory.
+
+An option can be given once, unless its help says that it can be repeated. An empty value is refused."""
 
 root = _build_group(
     _HELP,

@@ -14,7 +14,7 @@ from django.urls import path
 from rowlock.django.application import get_app
 from rowlock.django.models import Job
 from rowlock.django.task_job import django_time
-from rowlock.django.views import access_of, non_atomic
+from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import parsed_id
@@ -30,6 +30,10 @@ class JobAdmin(admin.ModelAdmin):
         """Replace the list's view. The standard views find no job, but code that visits all admins expects them."""
         return [path("", non_atomic(self.admin_site.admin_view(self.changelist_view))), *super().get_urls()]
 
+    def has_module_permission(self, request: Any) -> bool:
+        """Return whether the admin's index links to the jobs."""
+        return not is_in_tenant() and super().has_module_permission(request)
+
     def has_add_permission(self, request: Any) -> bool:
         """Return False, because only code enqueues jobs."""
         return False
@@ -39,6 +43,7 @@ class JobAdmin(admin.ModelAdmin):
         access = access_of(request.user)
         if access is None or (request.method == "POST" and not access.act):
             raise PermissionDenied
+        _refuse_repeated_parameters(request)
         if request.method == "POST":
             self._apply(request, access.name)
             return HttpResponseRedirect(request.get_full_path())
@@ -88,6 +93,13 @@ class JobAdmin(admin.ModelAdmin):
             messages.success(request, summary)
         else:
             messages.warning(request, f"{summary} {rule}")
+
+
+def _refuse_repeated_parameters(request: Any) -> None:
+    """Raise BadRequest instead of ignoring all values but the last."""
+    for name, values in (*request.GET.lists(), ("action", request.POST.getlist("action"))):
+        if len(values) > 1:
+            raise BadRequest(f"The parameter {name!r} was given {len(values)} times, but takes one value.")
 
 
 def _id(text: str) -> int:

@@ -27,8 +27,16 @@ from rowlock.model.admin.access import Access
 _ACCESS = "rowlock.access"
 
 
+def is_in_tenant() -> bool:
+    """Return whether django-tenants has selected a tenant's schema for this request."""
+    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    return any(getattr(each, "schema_name", public) != public for each in connections.all(initialized_only=True))
+
+
 def access_of(user: Any) -> Access | None:
-    """Return what a user may do with jobs, or None if they may not see them."""
+    """Return what a user may do with jobs, or None if they may not see them. Raises `PermissionDenied` in a tenant."""
+    if is_in_tenant():
+        raise PermissionDenied("All tenants share the job table. Open the jobs on the public schema's domain.")
     act = user.has_perm("rowlock.change_job")
     if not (act or user.has_perm("rowlock.view_job")):
         return None

@@ -177,7 +177,6 @@ def test_bad_input_is_explained_and_writes_nothing(cli: Cli, desk: Any) -> None:
         order(author={"age": -1}): "order.author",
         ("echo", "--arguments", "{value: 1}"): "valid JSON object",
         ("echo", "--arguments", "[1]"): "valid JSON object",
-        ("echo", "--arguments", ""): "valid JSON object",
         ("echo", "--arguments", '{"value": "\udcff"}'): "valid JSON object",
         ("echo", "--arguments", '{"value": ' + "[" * 200 + "]" * 200 + "}"): "nested",
         ("echo", "--arguments", json.dumps({"value": "x" * 2**20})): "payload_max",
@@ -186,12 +185,13 @@ def test_bad_input_is_explained_and_writes_nothing(cli: Cli, desk: Any) -> None:
         ("echo", "--delay", "1h", "--run-at", "2027-01-31T09:00Z"): "not both",
         ("echo", "--run-at", "2027-01-31T09:00"): "with a zone",
         ("echo", "--priority", "-1"): "priority",
-        ("echo", "--key", ""): "key",
-        ("echo", "--by", ""): "by",
         ("echo", "--wait", "long"): "--wait",
         ("echo", "--database", "other"): "no database",
     }.items():
         assert expected in cli(*command).sentence
+    for option in "--arguments", "--key", "--by":
+        refused = cli("echo", option, "")
+        assert (refused.code, "is empty" in refused.err) == (2, True)
     assert desk.app.jobs.list().items == desk.app.audit.list().items == []
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import io
+import pickle
 import re
 import sys
 from collections.abc import Callable, Iterator
@@ -420,10 +421,23 @@ def test_the_audit_of_some_databases_is_selected_by_whole_names(app: App, engine
 
 def test_no_schemas_allow_nothing(shop: Shop, t: TestApp) -> None:  # contract: D3
     assert Visitor(shop.app.dashboard(authorize=lambda _: Access("eve", schemas=[]))).get("/").status_code == 403
-    wrong: list[Any] = ["acme", [None], 7, False]
+    wrong: list[Any] = [None, "acme", [None], 7, False]
     for schemas in wrong:
         with pytest.raises(TypeError, match="list of names"):
             Access("eve", schemas=schemas)
+
+
+def test_only_an_access_without_schemas_sees_all(shop: Shop, t: TestApp) -> None:  # contract: D3
+    def sees_acme(authorize: Callable[[], Access]) -> bool:
+        visitor = Visitor(shop.app.dashboard(authorize=lambda _: authorize()))
+        return visitor.get("/in/default.acme/jobs").status_code == 200
+
+    tenants_of: dict[str, Any] = {"ann": ["acme"]}
+    assert sees_acme(lambda: Access("ann", schemas=tenants_of.get("ann")))
+    assert not sees_acme(lambda: Access("eve", schemas=tenants_of.get("eve")))
+    assert not sees_acme(lambda: Access("eve", schemas=["*"]))
+    assert sees_acme(lambda: replace(Access("root"), act=True))
+    assert sees_acme(lambda: pickle.loads(pickle.dumps(Access("root"))))  # as from a cache
 
 
 def test_the_overview_sends_one_statement_for_each_schema(ada: Visitor, shop: Shop) -> None:  # contract: V6

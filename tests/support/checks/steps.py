@@ -8,6 +8,13 @@ from rowlock.testing import TestApp
 from support.checks import printed
 
 
+def each_unpaid_order_is_charged(page: Any) -> None:
+    with TestApp(page.app) as t:
+        job = page.collect.enqueue()
+        t.drain()
+        assert list(t.steps(job.id)) == ["unpaid", "charge:41", "charge:42", "charge:43"]
+
+
 def an_answer_counts_on_any_day(page: Any) -> None:
     review = page.review
     page.app.run_burst()

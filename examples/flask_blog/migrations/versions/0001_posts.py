@@ -16,7 +16,7 @@ def upgrade():
     )
     op.create_table(
         "export",
-        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("id", sa.Uuid, primary_key=True),
         sa.Column("author", sa.String(80), nullable=False),
         sa.Column("job_id", sa.BigInteger),
         sa.Column("text", sa.Text),

@@ -24,7 +24,7 @@ SPANS = "a number and a unit (ms, s, m, h, d, w or y), such as 30s, 12h or 1h30m
 def parse_duration(text: str) -> timedelta | None:
     """Return the duration that `90`, `250ms`, `1.5s`, `1h30m`, `7d`, `2w` or `1y` stands for; else None."""
     text = text.strip()
-    if re.fullmatch(_NUMBER, text, re.ASCII):
+    if lacks_unit(text):
         text += "s"
     if not re.fullmatch(f"(?:{_PART})+", text, re.ASCII):
         return None
@@ -32,6 +32,11 @@ def parse_duration(text: str) -> timedelta | None:
         return timedelta(seconds=sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text)))
     except OverflowError:
         return None
+
+
+def lacks_unit(text: str) -> bool:
+    """Return whether a duration's text is a bare number, which `parse_duration` reads as seconds."""
+    return re.fullmatch(_NUMBER, text.strip(), re.ASCII) is not None
 
 
 def format_duration(span: timedelta) -> str:

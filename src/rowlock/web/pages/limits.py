@@ -39,6 +39,9 @@ def _find_problems(conn: Connection, db: Database) -> Iterator[Problem]:
 
 def change_limit(page: PageContext) -> Response:
     """Override a limit, or reset it to its declared values."""
+    page.accept_only("name", "action", "concurrency", "rate", "confirmed", "schema")
+    if page.param("action") not in {None, "set", "reset"}:
+        raise HTTPException(400, "There is no such action. Reload the page, and try again.")
     name = page.raw_param("name") or ""
     api = page.views.limits
     is_reset = page.param("action") == "reset"

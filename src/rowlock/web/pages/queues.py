@@ -45,6 +45,7 @@ def live_workers(page: PageContext) -> list[WorkerInfo]:
 
 def change_queue(page: PageContext) -> Response:
     """Pause or resume a queue."""
+    page.accept_only("name", "action", "confirmed", "schema")
     name = checked_queue(page.raw_param("name") or "")
     is_pause = page.param("action") == "pause"
     if not is_pause and page.param("action") != "resume":

@@ -29,6 +29,7 @@ def form(page: PageContext) -> Response:
 
 def update(page: PageContext) -> Response:
     """Change the values that the user has filled in."""
+    page.accept_only("run_at", "delay", "priority")
     id = page.path["id"]
     run_at_text = page.param("run_at")
     if run_at_text is not None and page.param("delay") is not None:

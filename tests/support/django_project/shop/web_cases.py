@@ -1,10 +1,12 @@
 """The admin and the dashboard, through Django's test clients."""
 
+from io import StringIO
 from unittest.mock import patch
 
 from asgiref.sync import async_to_sync
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Permission, User
+from django.core.management import CommandError, call_command
 from django.test import TestCase
 from django.urls import reverse
 
@@ -92,6 +94,18 @@ class Permissions(TestCase):  # contract: G3, G6
             assert self.client.get(self.page).status_code == 403
             User.objects.update(is_staff=True)
             assert self.client.get(self.page).status_code == 200
+
+    def test_no_parameter_is_dropped(self):  # contract: O2
+        self.grant("change_job")
+        for query in ("state=dead&state=pending", "job=a&job=b"):
+            assert self.client.get(f"{LIST}?{query}").status_code == 400
+        assert self.client.get(f"{LIST}?job=&state=&utm_source=mail").status_code == 200
+        assert self.client.post(LIST, {"action": ["replay", "cancel"], "id": self.id}).status_code == 400
+        assert self.client.get("/ops/jobs/change?action=cancel&job=a&job=b").status_code == 400
+        for options in (("--queue", "a", "--queue", "default"), ("--queue", "default", "--by", "--dry-run")):
+            with self.assertRaisesMessage(CommandError, "exit code 2"):
+                call_command("rowlock", "jobs", "cancel", "--yes", *options, stderr=StringIO())
+        assert app.jobs.get(self.id).state == "pending"
 
     def test_changing(self):
         self.grant("view_job")
