@@ -129,10 +129,10 @@ class _Attempt:
                 raise NotImplementedError(instruction)
 
     async def fail(self, what: str) -> None:
+        if self.is_transactional:  # Rowlock must roll this back
+            await self.write("job")
         if what == "dead":
             raise Dead("as planned")
-        if self.is_transactional:  # Rowlock must roll this back. `Dead` would commit it.
-            await self.write("job")
         if what == "snooze":
             raise Snooze(40)
         raise PlannedError
