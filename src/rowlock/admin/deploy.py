@@ -6,6 +6,7 @@ from rowlock.store import payload_schemas
 from rowlock.store.admin.runnable import own_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
+from rowlock.worker.dropped_isolation import isolation_refusals
 from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.registry import KnownVersions
 from rowlock.worker.setup.app_view import AppView
@@ -17,4 +18,4 @@ def deployment_problems(app: AppView, db: Database) -> list[str]:
     known = KnownVersions(app, db)
     stuck_jobs = db.run(left_behind, known, own_jobs(known))
     feature_problems = [message for feature in features_of(app) for message in db.run(feature.check_deploy, app)]
-    return [*stuck_jobs.values(), *feature_problems, *db.run(start_refusals, app)]
+    return [*stuck_jobs.values(), *feature_problems, *db.run(start_refusals, app), *isolation_refusals(app, db)]

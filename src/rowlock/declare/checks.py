@@ -36,6 +36,18 @@ def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = 
     return findings + [finding for feature in features_of(app) for finding in feature.check(app)]
 
 
+def isolation_findings(app: AppView, site: Site) -> list[Finding]:
+    """Return the handlers that a worker would refuse for their engine's isolation level. Other workers can start."""
+    from rowlock.worker.dropped_isolation import declared_refusals  # a process that only enqueues doesn't need it
+
+    try:
+        databases = app.databases.values()
+    except RowlockError:  # `startup_findings` reports it
+        return []
+    messages = [message for db in databases for message in declared_refusals(app, db)]
+    return [Finding(site.file, site.line, "isolation", message) for message in messages]
+
+
 def unincluded_group_findings(groups: list[JobGroup]) -> list[Finding]:
     """Return a finding for each group that has jobs or subscriptions, but that no application has included."""
     return [

@@ -13,7 +13,7 @@ from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 
 from rowlock import Context, Dead, Drop, Lifecycle, Retention, Retry
-from rowlock.errors import DeclarationError, UnsupportedDatabase
+from rowlock.errors import DeclarationError, StartRefused, UnsupportedDatabase
 from rowlock.flask import Rowlock
 from support.databases import Database
 from support.rows import LONG_AGO, sweep_once
@@ -214,8 +214,8 @@ def test_the_session_of_a_transactional_job_commits_with_it(
 @pytest.mark.rest
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C7: SQLite has one writer")
 @pytest.mark.parametrize("follows_advice", [False, True])
-def test_the_session_warns_of_a_dropped_isolation_level(
-    site: Site, database: Database, caplog: pytest.LogCaptureFixture, follows_advice: bool
+def test_a_worker_refuses_to_drop_the_sessions_isolation_level(
+    site: Site, database: Database, follows_advice: bool
 ) -> None:  # contract: C7
     levels = []
 
@@ -234,10 +234,10 @@ def test_the_session_warns_of_a_dropped_isolation_level(
         site.jobs.migrate()
         read.enqueue_many([None] * 2)
         db.session.commit()
-        site.jobs.run_burst()
-        assert levels == ["READ COMMITTED"] * 2
+        with nullcontext() if follows_advice else pytest.raises(StartRefused, match="use SERIALIZABLE, but"):
+            site.jobs.run_burst()
+        assert levels == ["READ COMMITTED"] * 2 * follows_advice
         assert db.session.connection().get_isolation_level() == "SERIALIZABLE"
-    assert sum("isolation level" in message for message in caplog.messages) == (not follows_advice)
 
 
 def test_the_session_reads_in_a_steps_transaction_and_writes_after_it(site: Site, database: Database) -> None:
