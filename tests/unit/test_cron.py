@@ -640,3 +640,15 @@ def test_the_description_in_english(text: str, words: str) -> None:
 def test_a_cron_shows_its_expression() -> None:
     assert repr(Cron("0 9 * * *")) == "Cron('0 9 * * *')"
     assert Cron("0 9 * * *").text == "0 9 * * *"
+
+
+def test_a_step_restricts_a_day_field_so_either_field_is_enough() -> None:
+    # contract: T2
+    def days_in_january(text: str) -> list[int]:
+        return [day for day in range(1, 32) if Cron(text).matches(at(f"2027-01-{day:02} 09:00"))]
+
+    mondays = [4, 11, 18, 25]
+    assert days_in_january("0 9 */10 * MON") == sorted({1, 11, 21, 31, *mondays})  # a crontab runs only on the 11th
+    assert days_in_january("0 9 1-7 * */7") == [*range(1, 8), 10, 17, 24, 31]  # and this only on the 3rd
+    assert days_in_january("0 9 * * SUN#1") == [3]
+    assert days_in_january("0 9 */1 * MON") == mondays

@@ -252,8 +252,8 @@ def test_the_process_executor_needs_a_sync_function(jobs: JobGroup) -> None:  # 
 @pytest.mark.parametrize(
     ("returns", "keep", "words"),
     [
-        (None, "1h", "the handler has no return type"),
-        (Dead | None, "1h", "the handler has no return type"),
+        (None, "1h", "says that it returns no value"),
+        (Dead | None, "1h", "says that it returns no value"),
         (Secret, "1h", "is a secret"),
         (int, "soon", "keep_result is 'soon', which isn't a duration"),
         (int, "0s", "keep_result is '0s', which is out of bounds"),

@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import MAX_WINDOW, refuse_below_floor
 from rowlock.features.retention.reports import MinimumRetention
-from rowlock.model.helpers.durations import format_duration, lacks_unit
+from rowlock.model.helpers.durations import format_duration, lacks_unit, may_mean_months
 from rowlock.model.helpers.validation import check_span, did_you_mean, short_repr
-
-_MAY_MEAN_MONTHS = re.compile("[^hs]*m[^hs]*")
-"""An `m` without hours or seconds beside it, as in "120m" and "1y6m"."""
 
 
 def parse_override(table: str, override: str) -> timedelta:
     """Return the window that a setting gives a table. Raises `DeclarationError` if it is invalid or ambiguous."""
     setting = f"retention.overrides.{table}"
     window = check_span(override, what=setting, low=timedelta.resolution, high=MAX_WINDOW)
-    if lacks_unit(override) or _MAY_MEAN_MONTHS.fullmatch(override):
+    if lacks_unit(override) or may_mean_months(override):
         reason = "it has no unit" if lacks_unit(override) else "m could mean minutes or months"
         raise DeclarationError(
-            f"{setting} is {short_repr(override)}, which is ambiguous, because {reason}. Use s, h, d, w or y, as in "
-            "'2h' or '540d'."
+            f"{setting} is {short_repr(override)}, which is ambiguous, because {reason}. Use s, min, h, d, w or y, "
+            "as in '2h' or '540d'."
         )
     return window
 

@@ -93,7 +93,7 @@ def _split(text: str) -> list[str]:
         if len(parts) > 1 or parts[0].lower() not in _MACROS:
             raise ArgumentError(f"cron {quoted} is an unknown macro. Use five fields, or one of {', '.join(_MACROS)}.")
         parts = _MACROS[parts[0].lower()].split()
-    if len(parts) == 1 and parse_duration(parts[0]) is not None:
+    if parse_duration(text) is not None:
         raise ArgumentError(f"cron {quoted} is a duration. For an interval, write Every({quoted}).")
     if parts and "=" in parts[0]:
         raise ArgumentError(

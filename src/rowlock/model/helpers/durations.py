@@ -15,23 +15,52 @@ MILLISECOND = timedelta(milliseconds=1)
 MAX_DELAY = timedelta(days=3653)
 """The longest delay that a user can ask for anywhere: ten years, leap days included."""
 
-_UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800, "y": 31_536_000}
+_NAMES_BY_SECONDS = {
+    0.001: "ms msec msecs millisecond milliseconds",
+    1: "s sec secs second seconds",
+    60: "m min mins minute minutes",
+    3_600: "h hr hrs hour hours",
+    86_400: "d day days",
+    604_800: "w wk wks week weeks",
+    31_536_000: "y yr yrs year years",
+}
+_UNITS = {name: seconds for seconds, names in _NAMES_BY_SECONDS.items() for name in names.split()}
 _NUMBER = r"\d{1,12}(?:\.\d{1,6})?"
-_PART = rf"({_NUMBER})\s*(ms|[smhdwy])\s*"
-SPANS = "a number and a unit (ms, s, m, h, d, w or y), such as 30s, 12h or 1h30m"
+_PART = rf"({_NUMBER})\s*([A-Za-z]+)\s*"
+_ISO_UNITS = ("y", "w", "d", "h", "min", "s")
+_ISO = "P{}{}{}(?:T{}{}{})?".format(*(f"(?:({_NUMBER}){unit[0]})?" for unit in _ISO_UNITS))
+"""ISO 8601 without months, which have no fixed length."""
+SPANS = "a number and a unit (ms, s, min, h, d, w or y), such as 30s, 12h or 1h30m. For months, count the days"
 
 
 def parse_duration(text: str) -> timedelta | None:
-    """Return the duration that `90`, `250ms`, `1.5s`, `1h30m`, `7d`, `2w` or `1y` stands for; else None."""
-    text = text.strip()
-    if lacks_unit(text):
-        text += "s"
-    if not re.fullmatch(f"(?:{_PART})+", text, re.ASCII):
+    """Return the duration that `90`, `250ms`, `1.5s`, `1h30m`, `30min`, `2 weeks` or `PT15M` stands for; else None."""
+    parts = _parts(text)
+    if not parts or any(unit not in _UNITS for _, unit in parts):
         return None
     try:
-        return timedelta(seconds=sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text)))
+        return timedelta(seconds=sum(float(number) * _UNITS[unit] for number, unit in parts))
     except OverflowError:
         return None
+
+
+def may_mean_months(text: str) -> bool:
+    """Return whether a duration's text has an `m` without hours or seconds beside it, as "120m" and "1y6m" do."""
+    units = {unit for _, unit in _parts(text)}
+    return "m" in units and all(_UNITS.get(unit, 0) >= _UNITS["d"] for unit in units - {"m"})
+
+
+def _parts(text: str) -> list[tuple[str, str]]:
+    """Return the numbers and units in a duration's text, or nothing if it has another form."""
+    text = text.strip()
+    if lacks_unit(text):
+        return [(text, "s")]
+    if iso := re.fullmatch(_ISO, text, re.ASCII | re.IGNORECASE):
+        return [(number, unit) for number, unit in zip(iso.groups(), _ISO_UNITS, strict=True) if number]
+    if not re.fullmatch(f"{_PART}(?:(?:, )?{_PART})*", text, re.ASCII):
+        return []
+    # A capital M stays unknown, because many programs read it as months.
+    return [(number, unit if unit == "M" else unit.lower()) for number, unit in re.findall(_PART, text)]
 
 
 def lacks_unit(text: str) -> bool:

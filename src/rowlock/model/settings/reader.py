@@ -20,7 +20,7 @@ import msgspec
 from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
-from rowlock.model.helpers.durations import format_duration, parse_duration, whole_ms
+from rowlock.model.helpers.durations import format_duration, lacks_unit, parse_duration, whole_ms
 from rowlock.model.helpers.introspection import evaluate_field
 from rowlock.model.helpers.validation import check_text, did_you_mean, plain_value
 from rowlock.model.settings.url import Url
@@ -123,7 +123,9 @@ def _read_value(node: Node, hint: Any) -> Any:
     info = _type_info(hint)
     if isinstance(info, IntType) and node.path.endswith("_ms"):
         # A string needs a unit: "60" means seconds elsewhere, but would mean milliseconds here.
-        span = parse_duration(value) if isinstance(value, str) and value[-1:].isalpha() else value
+        span = parse_duration(value) if isinstance(value, str) and not lacks_unit(value) else value
+        if span is None and isinstance(value, str):
+            node.refuse(f'{_rule(info)}, or a duration such as "30s"')
         value = whole_ms(span) if isinstance(span, timedelta) else value
     try:
         value = msgspec.convert(value, hint, strict=node.variable is None)

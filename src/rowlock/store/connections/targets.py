@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import Protocol, TypeAlias, runtime_checkable
+from urllib.parse import unquote
 
 from sqlalchemy import Engine, make_url
 from sqlalchemy.engine import URL
@@ -17,8 +18,13 @@ from rowlock.store.dialects import dialect_for
 
 Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine]
 
-SCHEMES = {"postgres": "postgresql", "mysql2": "mysql"}
-"""Schemes that hosting providers use, and SQLAlchemy doesn't know."""
+SCHEMES = {
+    **dict.fromkeys(("postgres", "postgis", "pgsql", "psql"), "postgresql"),
+    **dict.fromkeys(("mysql2", "mysqlgis"), "mysql"),
+}
+"""Schemes that hosting providers and Django's projects use, and SQLAlchemy doesn't know."""
+_TEXT_BEFORE_SCHEME = re.compile(r"[^/]*[\s=:][\"']?[\w+]+://")
+"""The start of a URL that was copied with more text: `DATABASE_URL=…`, `psql '…'` or `jdbc:…`."""
 _SEVERAL_HOSTS = re.compile(r"([^:]+://(?:[^:/]*(?::[^@]*)?@)?)([^@/?,]+(?:,[^@/?,]+)+)([/?][^@]*)?")
 _UNENCODED_AT = re.compile(
     r"""[^:]+://[^:/]*:(
@@ -62,8 +68,8 @@ def url_of(target: Target, name: str) -> URL:
     if isinstance(target, str | URL):
         url = _parsed(target.strip(), name) if isinstance(target, str) else target
         _refuse_misread(url, name)
-        scheme, plus, driver = url.drivername.partition("+")
-        return url.set(drivername=SCHEMES.get(scheme, scheme) + plus + driver)
+        scheme, plus, driver = url.drivername.lower().partition("+")
+        return _with_socket(url.set(drivername=SCHEMES.get(scheme, scheme) + plus + driver))
     engines = given_engines(target)
     dialect = dialect_for(engines[0].url)
     for engine in engines:
@@ -85,6 +91,12 @@ def url_of(target: Target, name: str) -> URL:
 
 
 def _parsed(text: str, name: str) -> URL:
+    if text.startswith(('"', "'", "`", "\N{LEFT DOUBLE QUOTATION MARK}", "\N{LEFT SINGLE QUOTATION MARK}")):
+        raise UnsupportedDatabase(f"The URL of database {name!r} is in quotes. Remove them.")
+    if _TEXT_BEFORE_SCHEME.match(text):
+        raise UnsupportedDatabase(
+            f"The URL of database {name!r} has other text before its scheme, such as jdbc: or DATABASE_URL=. Remove it."
+        )
     try:
         several = _SEVERAL_HOSTS.fullmatch(text)
         url = _with_hosts(make_url(several[1] + (several[3] or "")), several[2]) if several else make_url(text)
@@ -131,9 +143,18 @@ def _has_misplaced_option(url: URL) -> bool:
     return any(_MISPLACED_OPTION.search(part) for part in parts if part)
 
 
+def _with_socket(url: URL) -> URL:
+    """Return the URL with a percent-encoded socket path, as in libpq's `@%2Fvar%2Frun/shop`, as an option."""
+    if not url.host or not url.host.upper().startswith("%2F"):
+        return url
+    option = "host" if url.get_backend_name() == "postgresql" else "unix_socket"
+    query = {option: unquote(url.host), **url.query}
+    return URL.create(url.drivername, url.username, url.password, None, url.port, url.database, query)
+
+
 def _with_hosts(url: URL, hosts: str) -> URL:
     """Return the URL with libpq's `host1:port1,host2:port2` as options."""
-    addresses = [host if re.search(r":\d+$", host) else f"{host}:5432" for host in hosts.split(",")]
+    addresses = [host if re.search(r":\d+$", host) else f"{host}:5432" for host in map(unquote, hosts.split(","))]
     if "[" not in hosts:
         return url.update_query_dict({"host": addresses})
     # SQLAlchemy would split an IPv6 address at its first colon.

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.model.attempts.settlement import Phase
+from rowlock.model.helpers.typed_times import parse_time
 from rowlock.model.jobs.enqueue_options import EARLIEST
 from rowlock.store.admin.records import phase_of
 from rowlock.store.sql_context import database_now
@@ -34,10 +35,7 @@ def update(page: PageContext) -> Response:
     run_at_text = page.param("run_at")
     if run_at_text is not None and page.param("delay") is not None:
         raise HTTPException(400, "Fill in either a time or a delay, not both.")
-    try:
-        run_at = None if run_at_text is None else datetime.fromisoformat(f"{run_at_text}Z").astimezone(UTC)
-    except ValueError:
-        raise HTTPException(400, "Enter the time in UTC, such as 2027-01-31T09:00.") from None
+    run_at = None if run_at_text is None else parse_time(run_at_text, what="The time", default_zone=UTC)
     if run_at is not None and run_at < EARLIEST:  # it would mean now
         raise HTTPException(400, f"The year {run_at.year} is long past. Enter all four digits of the year.")
     priority = parse_whole_number(page.param("priority"))
