@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TypeVar, cast
+from typing import TypeVar
+
+from rowlock.model.messages.error_text import leaves_of
 
 E = TypeVar("E", bound=Exception)
 
 
 def first_in(error: BaseException | None, kind: type[E]) -> E | None:
     """Return the error if it is of this kind, or else the first such member of a group."""
-    if isinstance(error, BaseExceptionGroup):
-        members = cast("BaseExceptionGroup[BaseException]", error).exceptions
-        return next(filter(None, (first_in(each, kind) for each in members)), None)
-    return error if isinstance(error, kind) else None
+    if error is None:
+        return None
+    return next((each for each in leaves_of(error) if isinstance(each, kind)), None)

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import ClassVar
 
+from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.store.dialects.errors import ErrorsHooks
-from rowlock.store.dialects.mysql import server
+from rowlock.store.dialects.errors import ErrorsHooks, StatementTooLongError
+from rowlock.store.dialects.mysql import queries, server
+from rowlock.store.error_details import driver_error
+
+STATEMENT_BYTES = 1024
+"""The room that a statement needs beside its values."""
+CHECKED_BYTES = 16 * 1024
+"""Only a longer statement is worth the query for the server's limit."""
 
 
 class MySQLErrors(ErrorsHooks):
@@ -44,11 +52,22 @@ class MySQLErrors(ErrorsHooks):
 
     def is_failing(self, error: BaseException) -> bool:
         # A transaction that is too large must count as a failed attempt, or its job would be retried forever.
-        return server.code(error) in server.OUTAGES - server.REPLICATION_FAILED
+        return self.is_read_only(error) or server.code(error) in server.OUTAGES - server.REPLICATION_FAILED
+
+    def refuses_data(self, error: BaseException) -> bool:
+        return super().refuses_data(error) or server.code(error) in server.BAD_DATA
+
+    def check_size(self, conn: Connection, values: Mapping[str, object]) -> None:
+        size = queries.size_of("", values, 1) + STATEMENT_BYTES
+        if size > CHECKED_BYTES and size > server.longest_statement(conn):
+            raise StatementTooLongError(f"A statement of {size:,} bytes exceeds the server's max_allowed_packet.")
 
     def is_read_only(self, error: BaseException) -> bool:
+        if server.code(error) == server.PREVENTED_BY_OPTION:  # the option's name isn't translated
+            return re.search("read.only", str(driver_error(error)), re.IGNORECASE) is not None
         return server.code(error) in server.READ_ONLY
 
     def is_statement_fault(self, error: BaseException) -> bool:
         code = server.code(error)
-        return code is not None and code not in server.OUTAGES and code not in server.CLIENT_FAULTS
+        is_outage = code in server.OUTAGES or code in server.CLIENT_FAULTS or self.is_read_only(error)
+        return code is not None and not is_outage
