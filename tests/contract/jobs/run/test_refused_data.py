@@ -1,4 +1,4 @@
-"""An attempt ends although the database refuses its data, because of its encoding or its size (R9)."""
+"""An attempt ends although the database refuses its data, because of its encoding or its size (R8)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from support.waiting import wait_until_async
 
 pytestmark = [
     pytest.mark.rest,
-    pytest.mark.databases("postgresql", "mariadb", "mysql", reason="R9: SQLite stores every value that is allowed"),
+    pytest.mark.databases("postgresql", "mariadb", "mysql", reason="R8: SQLite stores every value that is allowed"),
 ]
 
-LATIN1 = pytest.mark.databases("postgresql", reason="R9: only there do the tables have the database's encoding")
+LATIN1 = pytest.mark.databases("postgresql", reason="R8: only there do the tables have the database's encoding")
 PACKET = 256 * 1024
 
 
@@ -97,7 +97,7 @@ TRANSACTIONS = pytest.mark.parametrize("transactional", [False, True], ids=["pla
 @KINDS
 @TRANSACTIONS
 async def test_a_refused_result_ends_its_job(live: Live, refused: str, is_async: bool, transactional: bool) -> None:
-    # contract: R9
+    # contract: R8
     failures: list[BaseException] = []
     live.app.on_failure(lambda error, _: failures.append(error))
     job = declare(live, is_async, lambda conn: write_receipt(conn) or refused, transactional=transactional)
@@ -109,7 +109,7 @@ async def test_a_refused_result_ends_its_job(live: Live, refused: str, is_async:
     assert (len(live.events_of("claimed")), receipts(live)) == (1, 0)
 
 
-async def test_the_other_settlements_of_a_group_are_written(live: Live, refused: str) -> None:  # contract: R9
+async def test_the_other_settlements_of_a_group_are_written(live: Live, refused: str) -> None:  # contract: R8
     together = asyncio.Barrier(8)
 
     @live.jobs.job(max_attempts=2, timeout=60, keep_result="1h")
@@ -126,8 +126,8 @@ async def test_the_other_settlements_of_a_group_are_written(live: Live, refused:
     assert len(live.events_of("claimed")) == len(live.events_of("settled")) == 8
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="R9: `max_allowed_packet` is theirs")
-async def test_a_result_below_the_limit_is_stored(live: Live) -> None:  # contract: R9
+@pytest.mark.databases("mariadb", "mysql", reason="R8: `max_allowed_packet` is theirs")
+async def test_a_result_below_the_limit_is_stored(live: Live) -> None:  # contract: R8
     value = "é" * (PACKET // 2 - 1024)
     job = declare(live, True, lambda _: value)
     async with live.worker():
@@ -139,7 +139,7 @@ async def test_a_result_below_the_limit_is_stored(live: Live) -> None:  # contra
 @KINDS
 @TRANSACTIONS
 async def test_a_refused_reason_keeps_its_outcome(live: Live, is_async: bool, transactional: bool) -> None:
-    # contract: R9, L8
+    # contract: R8, L8
     job = declare(live, is_async, lambda conn: write_receipt(conn) or Dead("above 5 €"), transactional=transactional)
     async with live.worker():
         record = await live.ended(job.enqueue())
@@ -149,7 +149,7 @@ async def test_a_refused_reason_keeps_its_outcome(live: Live, is_async: bool, tr
 
 
 @LATIN1
-async def test_a_failure_with_a_refused_text_is_retried_as_usual(live: Live) -> None:  # contract: R9
+async def test_a_failure_with_a_refused_text_is_retried_as_usual(live: Live) -> None:  # contract: R8
     def fail(_conn: object) -> None:
         raise type("Отказ", (SafeError,), {"__module__": "shop"})("above 5 €")
 
@@ -163,7 +163,7 @@ async def test_a_failure_with_a_refused_text_is_retried_as_usual(live: Live) -> 
 
 @LATIN1
 async def test_refused_progress_holds_up_no_other(live: Live, caplog: pytest.LogCaptureFixture) -> None:
-    # contract: R9
+    # contract: R8
     shown = asyncio.Event()
 
     @live.jobs.job(max_attempts=1, timeout=60)
@@ -183,7 +183,7 @@ async def test_refused_progress_holds_up_no_other(live: Live, caplog: pytest.Log
 @KINDS
 @pytest.mark.parametrize("kind", ["step", "transaction"])
 async def test_a_step_with_a_refused_value_runs_once(live: Live, refused: str, kind: str, is_async: bool) -> None:
-    # contract: R9
+    # contract: R8
     calls: Counter[str] = Counter()
 
     def charge() -> str:
@@ -204,7 +204,7 @@ async def test_a_step_with_a_refused_value_runs_once(live: Live, refused: str, k
 
 
 @LATIN1
-async def test_a_steps_failure_can_be_caught_whatever_its_text(live: Live) -> None:  # contract: R9
+async def test_a_steps_failure_can_be_caught_whatever_its_text(live: Live) -> None:  # contract: R8
     def charge() -> None:
         raise Dead("above 5 €")
 
@@ -222,7 +222,7 @@ async def test_a_steps_failure_can_be_caught_whatever_its_text(live: Live) -> No
     assert work.result(record.id) is True
 
 
-async def test_refused_arguments_for_the_next_run_end_the_job(live: Live, refused: str) -> None:  # contract: R9
+async def test_refused_arguments_for_the_next_run_end_the_job(live: Live, refused: str) -> None:  # contract: R8
     @live.jobs.job(max_attempts=2, timeout=60)
     def work(ctx: Context, text: str) -> None:
         ctx.continue_as_new(refused)
