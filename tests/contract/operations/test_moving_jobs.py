@@ -190,6 +190,53 @@ def test_a_job_that_ended_after_the_snapshot_is_a_conflict(
 
 
 @has_snapshots
+@pytest.mark.parametrize("age", ["new", "replayed"])
+def test_a_change_doesnt_miss_a_hidden_job_that_another_transaction_has_locked(
+    app: App, order: Any, rival: Rival, age: str
+) -> None:
+    # contract: O9
+    jobs: Any = app.jobs
+    update = partial(jobs.update, priority=7)
+    cases = [(change, by) for change in (jobs.cancel, update, jobs.run_now) for by in ("id", "ids", "key")]
+    for number, (change, by) in enumerate(each for each in cases if each != (update, "ids")):
+        enqueue = order.using(key=f"k{number}", delay="1h").enqueue
+        if age == "replayed":
+            rival.move(enqueue().id, DEAD)
+        with rival.engine.begin() as other, suppress(TransactionConflict):
+            with snapshot(rival) as conn:
+                if age == "replayed":
+                    jobs.replay(key=f"k{number}")
+                    jobs.update(key=f"k{number}", delay="1h")
+                id = enqueue().id
+                other.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {id} FOR UPDATE")
+                change(connection=conn, **{by: {"id": id, "ids": [id], "key": f"k{number}"}[by]})
+            assert rival.is_cancelled(id), number
+
+
+@has_snapshots
+def test_a_cancel_doesnt_miss_a_job_that_the_snapshot_shows_as_cancelled(app: App, order: Any, rival: Rival) -> None:
+    # contract: O9
+    app.jobs.cancel(id := order.enqueue().id)
+    with suppress(TransactionConflict):
+        with snapshot(rival) as conn:
+            app.jobs.replay(id)
+            app.jobs.cancel(id, connection=conn)
+        assert rival.is_cancelled(id)
+
+
+@has_snapshots
+def test_a_replay_doesnt_miss_a_hidden_job_that_another_transaction_has_locked(
+    app: App, order: Any, rival: Rival
+) -> None:
+    # contract: O9
+    with rival.engine.begin() as other, snapshot(rival) as conn:
+        rival.move(id := order.enqueue().id, DEAD)
+        other.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {id} FOR UPDATE")
+        with pytest.raises(TransactionConflict):
+            app.jobs.replay(ids=[id], connection=conn)
+
+
+@has_snapshots
 def test_a_transactions_own_changes_are_no_conflict(app: App, order: Any, rival: Rival) -> None:
     # contract: O9
     dead, pending = order.enqueue().id, order.using(key="k").enqueue().id
@@ -197,6 +244,7 @@ def test_a_transactions_own_changes_are_no_conflict(app: App, order: Any, rival:
     with snapshot(rival) as conn:
         assert [app.jobs.purge(ids=[dead], connection=conn).count for _ in range(2)] == [1, 0]
         assert [app.jobs.cancel(ids=[pending], connection=conn).count for _ in range(2)] == [1, 0]
+        assert app.jobs.cancel(pending, connection=conn) == "cancelled"
         for refused in (partial(app.jobs.purge, dead), partial(app.jobs.update, key="k", priority=1)):
             with pytest.raises(NotFound):
                 refused(connection=conn)
