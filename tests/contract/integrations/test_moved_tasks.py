@@ -64,11 +64,11 @@ def test_middleware_sees_the_arguments_and_the_result(app, is_async):
     assert seen == [({"n": 4}, None, 8), ({"n": 0}, None, None)]
 
 
-def test_a_job_that_enqueues_its_own_key_gets_a_warning(app, caplog):
+def test_a_job_that_enqueues_its_own_call_gets_a_warning(app, caplog):
     # contract: Y8
     @app.job
     def page(n):
-        page.using(key="sync").enqueue(n + 1)
+        page.using(key="sync").enqueue(n)
 
     with TestApp(app) as t:
         page.using(key="sync").enqueue(1)

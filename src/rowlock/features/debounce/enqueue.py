@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy.engine import Connection
@@ -18,6 +18,7 @@ from rowlock.features.debounce.merge import Merge
 from rowlock.model.attempts.settlement import State
 from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.jobs.job_options import InsertPolicy
+from rowlock.store.jobs.call_order import TICK
 from rowlock.store.sql_context import SqlContext, database_now
 
 
@@ -43,7 +44,14 @@ class AppendCalls:
         db = self._db
         now = database_now(conn, self._db)
         results = {id(request): enqueued for request, enqueued in jobs}
-        calls = [(DebouncedCall.of(job, each, enqueued_at=now), results[id(each)]) for job, each in self._last.values()]
+        policies = {id(request): job for job, request in self._last.values()}
+        last = {id(request): request for request, _ in jobs if id(request) in policies}
+        # A server's ids don't follow the calls, so their times must.
+        tick = TICK if db.uses_server_clock else timedelta(0)
+        calls = [
+            (DebouncedCall.of(policies[id(each)], each, enqueued_at=now + place * tick), results[id(each)])
+            for place, each in enumerate(last.values())
+        ]
         rows = [self._row(call, enqueued) for call, enqueued in calls]
         sql.append(conn, rows)
         sql.put_on_hold(
