@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar
 from weakref import ref
 
-from sqlalchemy.ext.asyncio import async_scoped_session
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
 from sqlalchemy.orm import Session, scoped_session
 
 T = TypeVar("T")
@@ -51,14 +51,26 @@ class BySession(Generic[T]):
 
 def session_behind(given: Any) -> Session | None:
     """Return the sync session that a passed or bound object stands for here, if any. This creates no session."""
-    if isinstance(given, scoped_session | async_scoped_session):
-        scoped = cast("Any", given)
+    if is_scoped(given):
         try:
-            given = scoped() if scoped.registry.has() else None
+            given = given() if given.registry.has() else None
         except Exception:  # noqa: BLE001 - the application's scope function fails outside of its scope
             return None
     session = getattr(given, "sync_session", given)
     return session if isinstance(session, Session) else None
+
+
+def is_scoped(given: object) -> bool:
+    """Return whether a passed or bound object is a registry of sessions."""
+    return isinstance(given, scoped_session | async_scoped_session)
+
+
+def async_session_of(session: Session) -> AsyncSession | None:
+    """Return the `AsyncSession` that wraps this session, if any."""
+    try:
+        return async_session(session)
+    except TypeError:  # SQLAlchemy needs a hash for that, so an `AsyncSession` can't wrap a session without one
+        return None
 
 
 def is_write(statement: str) -> bool:

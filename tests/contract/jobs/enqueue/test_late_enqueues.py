@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from rowlock import App, Lease, QueueTable, Signal
 from rowlock.celery import attach
-from rowlock.errors import ConnectionTypeError
+from rowlock.errors import ConnectionTypeError, TransactionMisuse
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.zygote import run_python
@@ -48,6 +48,10 @@ def losses(caplog: pytest.LogCaptureFixture, app: App, engine: sa.Engine) -> Cal
         return sum("ping' was lost" in each for each in errors)
 
     return count
+
+
+def raises_if(is_lost: bool) -> Any:
+    return pytest.raises(TransactionMisuse, match="was lost") if is_lost else nullcontext()
 
 
 def test_only_commit_enqueue_close_is_reported(app: App, ping: Any, engine: sa.Engine, losses: Any) -> None:
@@ -89,7 +93,8 @@ def test_only_commit_enqueue_close_is_reported(app: App, ping: Any, engine: sa.E
         for session in Session(engine), scoped_session(sessionmaker(engine)):
             for call in program.split():
                 calls[call](session) if call in calls else getattr(session, call)()
-            session.close()
+            with raises_if(program in lost and isinstance(session, Session)):
+                session.close()
         found[program] = losses()
     assert found == dict.fromkeys(lost, 2) | dict.fromkeys(quiet, 0)
 
@@ -161,8 +166,11 @@ def test_requests_that_are_refused_on_purpose_are_not_reported(
         return flask.abort(403) if how == "raises" else ("", 409 if how == "returns" else 200)
 
     for path, client in ("sync", TestClient(api)), ("async", TestClient(api)), ("flask", site.test_client()):
-        found = [(client.get(f"/{path}/{how}").status_code, losses()) for how in ("late", "raises", "returns")]
-        assert found == [(200, 1), (403, 0), (409, 0)], path
+        with raises_if(True):
+            client.get(f"/{path}/late")
+        assert losses() == 1, path
+        found = [(client.get(f"/{path}/{how}").status_code, losses()) for how in ("raises", "returns")]
+        assert found == [(403, 0), (409, 0)], path
     with site.app_context():
         db.engine.dispose()
 
@@ -175,7 +183,7 @@ def test_celerys_delay_is_reported(app: App, engine: sa.Engine, losses: Any) -> 
         @celery.task(name="shop.ping", shared=False)
         def task() -> None: ...
 
-        with Session(engine) as session, app.bind(session):
+        with raises_if(True), Session(engine) as session, app.bind(session):
             session.commit()
             task.delay()
     assert losses() == 1
@@ -184,7 +192,7 @@ def test_celerys_delay_is_reported(app: App, engine: sa.Engine, losses: Any) -> 
 @ANY_DATABASE
 def test_the_log_is_not_flooded(ping: Any, engine: sa.Engine, losses: Any) -> None:  # contract: E12
     for _ in range(101):
-        with Session(engine) as session:
+        with raises_if(True), Session(engine) as session:
             session.commit()
             ping.using(session).enqueue()
     assert losses() == 11
@@ -197,7 +205,7 @@ def test_the_kit_fails_only_the_test_that_has_lost_a_job() -> None:  # contract:
     def welcome() -> None: ...
 
     def sign_up(*, commits: bool) -> None:
-        with TestApp(app, allow_failures=True) as t, Session(t.engine()) as session:
+        with TestApp(app, allow_failures=True) as t, raises_if(not commits), Session(t.engine()) as session:
             session.commit()
             welcome.using(session).enqueue()
             if commits:
@@ -212,7 +220,7 @@ def test_the_kit_fails_only_the_test_that_has_lost_a_job() -> None:  # contract:
 @pytest.mark.parametrize("ending", ["", "commit", "rollback", "savepoint", "joined", "connection="])
 def test_the_kit_sees_a_session_that_is_still_open(app: App, ping: Any, engine: sa.Engine, ending: str) -> None:
     # contract: E12, X1
-    with ExitStack() as outside:
+    with raises_if(not ending), ExitStack() as outside:
         conn = outside.enter_context(engine.connect())
         if ending in {"savepoint", "joined"}:
             conn.begin()
@@ -258,7 +266,7 @@ def test_other_writes_follow_the_same_rule(
     found = {}
     for name, write in (lost | quiet).items():
         caplog.clear()
-        with Session(engine) as session, app.bind(session):
+        with raises_if(name in lost), Session(engine) as session, app.bind(session):
             session.commit()
             write()
         found[name] = sum("was lost" in each for each in caplog.messages)
@@ -267,13 +275,13 @@ def test_other_writes_follow_the_same_rule(
 
 async def test_an_async_cancel_is_reported(app: App, ping: Any, database: Database) -> None:  # contract: E12, X1
     with pytest.raises(AssertionError, match=r"cancel\) was lost"):
-        async with (
-            TestApp(app, engine=database.sync_url),
-            AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool)) as session,
-        ):
+        async with TestApp(app, engine=database.sync_url):
+            session = AsyncSession(create_async_engine(database.async_url, poolclass=sa.NullPool))
             id = (await ping.aenqueue()).id
             await session.commit()
             await app.jobs.acancel(id, connection=session)
+            with raises_if(True):
+                await session.close()
 
 
 @ANY_DATABASE
@@ -326,7 +334,8 @@ def test_only_a_lone_write_is_reported(
     (quiet if is_bound else late).append("commit insert enqueue")
     found = {}
     for program in late + never + quiet:
-        with suppress(ZeroDivisionError), Session(engine) as session, app.bind(session) if is_bound else nullcontext():
+        ending = suppress(ZeroDivisionError) if program.endswith("raise") else raises_if(program in late)
+        with ending, Session(engine) as session, app.bind(session) if is_bound else nullcontext():
             for call in program.split():
                 calls[call](session) if call in calls else getattr(session, call)()
         found[program] = " ".join(reports(caplog))
@@ -416,7 +425,7 @@ def test_a_queue_tables_row_is_no_write_of_the_callers_own(
     @app.subscribe(QueueTable(table, id="id", payload="body", lease="until", claim=Lease()))
     def mail(body: str) -> None: ...
 
-    with Session(engine) as session:
+    with raises_if(True), Session(engine) as session:
         session.commit()
         mail.insert("a", connection=session)
         mail.insert("b", connection=session)
@@ -463,7 +472,7 @@ ENDINGS = {
     "nothing": ("", 1),
     "an exception": ("raise KeyError", 1),
     "garbage": ("del session; gc.collect(); os._exit(0)", 1),
-    "close": ("session.close()", 1),
+    "close": ("session.close()", 2),  # the log and the exception
     "rollback": ("session.rollback()", 0),
     "a commit at the exit": ("atexit.register(session.commit)", 0),
     "a fork": ("(os.wait(), session.commit()) if os.fork() else (atexit._run_exitfuncs(), os._exit(0))", 0),
@@ -478,7 +487,7 @@ def test_a_script_reports_its_lost_job(migrated_database: Database, tmp_path: Pa
     (tmp_path / "script.py").write_text(SCRIPT + code)
     url = sa.make_url(migrated_database.sync_url).render_as_string(hide_password=False)
     ended = run_python("script.py", url, folder=tmp_path)
-    assert ended.returncode == (ending == "an exception"), ended.stderr
+    assert ended.returncode == (ending in {"an exception", "close"}), ended.stderr
     assert ended.stderr.count("'ping' was lost") == expected, ended.stderr
 
 

@@ -1,0 +1,63 @@
+"""Fail a Flask request, command or job for a lost write, after all of its teardown.
+
+Flask closes sessions in teardown functions. By then it has turned an error into a response, and an exception would skip
+the other functions. This uses Flask's signals instead of the extension, because a plain `App` has the same problem.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+import flask
+
+
+@dataclass(slots=True)
+class Ending:
+    """What is known about the end of one application context."""
+
+    is_success: bool
+    response: flask.Response | None = None
+    failure: Exception | None = None
+    """The error to raise if the context would otherwise end with a success."""
+
+
+_endings: WeakKeyDictionary[object, Ending] = WeakKeyDictionary()
+_torn_down: ContextVar[Ending | None] = ContextVar("rowlock_torn_down", default=None)
+
+
+def watch() -> Ending | None:
+    """Watch the current application context, and return its ending. Return None outside of a context."""
+    if not flask.has_app_context():
+        return None
+    return _endings.setdefault(_context(), Ending(is_success=not flask.has_request_context()))
+
+
+def _context() -> object:
+    return cast("Any", flask.g)._get_current_object()  # noqa: SLF001 - Flask's API
+
+
+@flask.request_finished.connect
+def _on_response(_app: flask.Flask, response: flask.Response, **_: object) -> None:
+    if ending := _endings.get(_context()):
+        ending.response = response
+        ending.is_success = response.status_code < 400
+
+
+@flask.appcontext_tearing_down.connect
+def _on_teardown(_app: flask.Flask, exc: BaseException | None = None, **_: object) -> None:
+    ending = _endings.pop(_context(), None)
+    _torn_down.set(ending if exc is None else None)
+
+
+@flask.appcontext_popped.connect
+def _on_popped(_app: flask.Flask, **_: object) -> None:
+    ending = _torn_down.get()
+    _torn_down.set(None)
+    if ending and ending.failure and ending.is_success and sys.exception() is None:
+        if ending.response is not None:
+            ending.response.close()  # the server would, but it never gets this response
+        raise ending.failure
