@@ -231,3 +231,20 @@ async def test_refused_arguments_for_the_next_run_end_the_job(live: Live, refuse
         record = await live.ended(work.enqueue("first"))
     assert (record.state, record.error_class) == ("dead", "rowlock.errors.ResultError")
     assert len(live.events_of("claimed")) == 1
+
+
+@pytest.mark.databases("postgresql", reason="R8: only PostgreSQL has a NOTIFY queue")
+async def test_a_full_notify_queue_only_delays_a_result(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: R8
+    live = Live(lambda *groups, **options: migrated(app_factory(*groups, migrate=False, **options)), database)
+    with live.store.engine().connect() as conn:  # the first write gets the code of a full queue
+        conn.exec_driver_sql("""
+            CREATE SEQUENCE writes;
+            CREATE FUNCTION fail_once() RETURNS trigger LANGUAGE plpgsql AS
+                $$ BEGIN IF nextval('writes') = 1 THEN RAISE SQLSTATE '54000'; END IF; RETURN NEW; END $$;
+            CREATE TRIGGER fail_once BEFORE INSERT ON rowlock_result FOR EACH ROW EXECUTE FUNCTION fail_once()
+        """)
+    job = declare(live, False, lambda _: "done")
+    async with live.worker():
+        record = await live.ended(job.enqueue())
+    assert (record.state, record.attempt) == ("succeeded", 1)
