@@ -1,0 +1,49 @@
+"""Read the defaults that a table or a model declares. No default is ever called, because it may have an effect."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from enum import Enum
+from typing import Any
+
+from sqlalchemy import Column
+
+from rowlock.model.helpers.columns import resolve_column
+from rowlock.model.helpers.django_models import model_of
+
+NaiveClock = Enum("NaiveClock", "LOCAL UTC")
+"""The zone of a function that returns the current time without a zone."""
+_CLOCKS = {"now": NaiveClock.LOCAL, "today": NaiveClock.LOCAL, "utcnow": NaiveClock.UTC}
+
+
+def defaults_of(table_or_model: object, column: Column[Any]) -> list[Any]:
+    """Return the values, functions and SQL expressions that the application writes to a column by default."""
+    declared = _declared(table_or_model, column)
+    # SQLAlchemy wraps a function without parameters.
+    return [inspect.unwrap(default) for default in declared if default is not None]
+
+
+def naive_clocks(table_or_model: object, column: Column[Any]) -> list[NaiveClock]:
+    """Return the zone of each default such as `datetime.now`. This misses a lambda."""
+    methods = [each for each in defaults_of(table_or_model, column) if getattr(each, "__self__", None) is datetime]
+    return [_CLOCKS[method.__name__] for method in methods if method.__name__ in _CLOCKS]
+
+
+def machine_offsets(moments: Sequence[datetime]) -> list[tuple[datetime, timedelta]]:
+    """Return each moment with how far `datetime.now` is ahead of UTC then, on this machine."""
+    return [(at, at.astimezone().utcoffset() or timedelta(0)) for at in moments]
+
+
+def _declared(table_or_model: object, column: Column[Any]) -> Iterator[Any]:
+    if (model := model_of(column.table)) is not None:
+        field = model._meta.get_field(column.key)
+        yield field.default if field.has_default() else None
+    for default in column.default, column.onupdate:
+        yield getattr(default, "arg", None)
+    # The column doesn't know the `default_factory` of a dataclass's field, or of SQLModel's with `sa_column`.
+    for fields_attribute in "__dataclass_fields__", "model_fields":
+        for name, field in getattr(table_or_model, fields_attribute, {}).items():
+            if resolve_column(getattr(table_or_model, name, None), column.table) is column:
+                yield field.default_factory
