@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import tzinfo
 from typing import Any, Protocol
 
 from rowlock.store.dialects.time_columns import Key
@@ -41,4 +42,8 @@ class Orm(Protocol):
 
     def local_zone(self) -> str | None:
         """Return the zone of the times that the ORM stores without one, or None if there are none outside of UTC."""
+        ...
+
+    def naive_zone(self) -> tzinfo:
+        """Return the zone in which the ORM reads a time that it gets without one."""
         ...

@@ -333,8 +333,10 @@ def test_the_start_is_silent_if_local_time_is_utc_all_year(
     @app.subscribe(queue_of(table))
     def send() -> None: ...
 
-    with closing(app), app.worker_thread():
-        assert ("column 'run_at'" in caplog.text) == (session_zone != "UTC")
+    in_summer = pytest.raises(StartRefused, match="column 'run_at'")
+    with closing(app), nullcontext() if session_zone == "UTC" else in_summer, app.worker_thread():
+        assert session_zone == "UTC"
+        assert "column 'run_at'" not in caplog.text
 
 
 # --- retention --------------------------------------------------------------------------------------------------------

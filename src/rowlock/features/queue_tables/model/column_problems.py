@@ -1,0 +1,68 @@
+"""Find the options of a subscription that its table would defeat, because a column is missing or starts wrong."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from sqlalchemy import ClauseElement
+
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.model.helpers.column_defaults import defaults_of
+
+_RANDOM_SQL = re.compile(r"\b(gen_random_uuid|uuid_generate_v4|uuid_?v4)\(", re.IGNORECASE)
+_UUID_FORMATTING = frozenset({"uuid", "str", "hex", "bytes"})
+
+
+def column_problems(subscription: Subscription[Any], live_defaults: Mapping[str, str | None]) -> Iterator[str]:
+    """Yield each problem with its cure. `live_defaults` has the database's defaults by column name, if known."""
+    table = subscription.table
+    roles = table._definition.roles
+
+    def defaults(role: str) -> list[Any]:
+        column = roles[role]
+        on_server = live_defaults.get(column.name, getattr(column.server_default, "arg", None))
+        return defaults_of(table.model, column) or [on_server]
+
+    if "attempt" not in roles and (subscription.max_attempts or 1) > 1:
+        yield (
+            f"max_attempts={subscription.max_attempts} needs a column that counts the attempts. Set attempt= in the "
+            "QueueTable, or remove max_attempts."
+        )
+    other_start = 1 - table.attempt_from
+    is_limited = "attempt" in roles and subscription.max_attempts is not None
+    if is_limited and any(_is_number(each, other_start) for each in defaults("attempt")):
+        yield (
+            f"column {roles['attempt'].name!r} starts at {other_start}, but attempt_from is {table.attempt_from}, so "
+            f"max_attempts would be off by one. Set attempt_from={other_start} in the QueueTable."
+        )
+    if "priority" in roles or not any(map(_is_random_uuid, defaults("id"))):
+        return
+    if subscription.fifo:
+        yield _random_order("fifo=True", roles["group"].name)
+    elif "partition" in roles and "run_at" not in roles:
+        yield _random_order("partition=", roles["partition"].name)
+
+
+def _is_number(default: object, number: int) -> bool:
+    is_constant = isinstance(default, int | str | ClauseElement)
+    return is_constant and str(default).strip("(')") == str(number)
+
+
+def _is_random_uuid(default: object) -> bool:
+    if isinstance(default, str | ClauseElement):
+        return _RANDOM_SQL.search(str(default)) is not None
+    if code := getattr(default, "__code__", None):
+        # Only a function like `lambda: str(uuid4())` counts. One that uses anything else may put the time first.
+        return default is uuid.uuid4 or {*code.co_names, *code.co_freevars} - _UUID_FORMATTING == {"uuid4"}
+    return False
+
+
+def _random_order(option: str, column: str) -> str:
+    return (
+        f"{option} runs rows in the order of their ids, which are random UUIDs. Set priority= in the QueueTable to a "
+        f'column that counts up. If the rows must only take turns, use claim=AdvisoryLock("{{{column}}}") instead of '
+        f"{option}."
+    )

@@ -1,0 +1,247 @@
+"""A queue table does what was asked, or the start is refused (Q6, Q9, Q13)."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from contextlib import closing
+from datetime import UTC, datetime
+from itertools import count
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+
+from rowlock import AdvisoryLock, App, Dead, Lease, QueueTable
+from rowlock.errors import StartRefused
+from support.databases import Database
+from support.suites import SERVERS
+from support.zones import EAST, WEST, ZONED, ZONELESS, Unchanged, UnixTime, engine_in, process_in
+
+on_sqlite = pytest.mark.databases("sqlite", reason="Q6: the declaration alone decides")
+ROLES = {"id": "id", "payload": "body", "lease": "until", "claim": Lease()}
+
+
+def mail_table(*columns: sa.Column[Any]) -> sa.Table:
+    """Return a table with these columns, and with those of `ROLES` that they don't replace."""
+    usual = [sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text), sa.Column("until", ZONELESS)]
+    return sa.Table("mail", sa.MetaData(), *{column.name: column for column in (*usual, *columns)}.values())
+
+
+def fill(engine: sa.Engine, table: sa.Table, *bodies: str, **values: Any) -> None:
+    with engine.begin() as conn:
+        table.create(conn)
+        for body in bodies:
+            conn.execute(table.insert().values(body=body, **values))
+
+
+def run(app: App, queue: QueueTable, **options: Any) -> list[str]:
+    """Run the due rows, and return their payloads in that order."""
+    seen: list[str] = []
+
+    @app.subscribe(queue, **options)
+    def send(body: str) -> Dead | None:
+        seen.append(body)
+        if body == "busy":
+            raise ConnectionError
+        return Dead("no such address") if body == "hopeless" else None
+
+    app.run_burst()
+    return seen
+
+
+# --- attempts ---------------------------------------------------------------------------------------------------------
+
+
+@on_sqlite
+def test_max_attempts_needs_a_counter(app: App, engine: sa.Engine) -> None:
+    # contract: Q6
+    fill(engine, table := mail_table(sa.Column("status", sa.Text)), "busy", status="waiting")
+    with pytest.raises(StartRefused, match=r"max_attempts=2 needs a column.*Set attempt="):
+        run(app, QueueTable(table, status="status", **ROLES), max_attempts=2)
+    assert "columns" in [finding.code for finding in app.check()]
+
+
+@pytest.mark.parametrize(("options", "busy"), [({}, "new"), ({"max_attempts": 1}, "failed")])
+def test_a_table_without_a_counter_can_have_a_dead_letter(
+    app: App, engine: sa.Engine, options: dict[str, Any], busy: str
+) -> None:
+    # contract: Q6
+    fill(engine, table := mail_table(sa.Column("kind", sa.String(9))), "hopeless", "busy", "fine", kind="new")
+    run(app, QueueTable(table, group="kind", **ROLES), group="new", dead_letter="failed", **options)
+    with engine.connect() as conn:
+        assert dict(conn.execute(sa.select(table.c.body, table.c.kind)).all()) == {"hopeless": "failed", "busy": busy}
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("start", [0, 1])
+@pytest.mark.parametrize("where", ["database", "python"])
+def test_max_attempts_needs_the_counters_real_start(
+    app_factory: Callable[..., App], engine: sa.Engine, where: str, start: Any
+) -> None:
+    # contract: Q6
+    def table(**default: Any) -> sa.Table:
+        return mail_table(sa.Column("tries", sa.Integer, **default), sa.Column("status", sa.String(9)))
+
+    fill(
+        engine, table(server_default=str(start)) if where == "database" else table(default=start), "a", status="waiting"
+    )
+    declared = table() if where == "database" else table(default=start)
+    roles = {"attempt": "tries", "status": "status", **ROLES}
+    with pytest.raises(StartRefused, match=f"'tries' starts at {start}.*Set attempt_from={start}"):
+        run(app_factory(), QueueTable(declared, attempt_from=1 - start, **roles), max_attempts=2)
+    assert run(app_factory(), QueueTable(declared, attempt_from=start, **roles), max_attempts=2) == ["a"]
+
+
+# --- order ------------------------------------------------------------------------------------------------------------
+
+
+def outbox(id_type: Any, **default: Any) -> sa.Table:
+    numbers = count()
+    return mail_table(
+        sa.Column("id", id_type, primary_key=True, **default),
+        sa.Column("customer", sa.Integer, default=7),
+        sa.Column("number", sa.Integer, default=lambda: next(numbers)),
+    )
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("id_type", "default"),
+    [(sa.Uuid, uuid.uuid4), (sa.String(36), lambda: str(uuid.uuid4())), (sa.String(36), lambda: uuid.uuid4().hex)],
+)
+@pytest.mark.parametrize("role", ["group", "partition"])
+def test_an_order_needs_more_than_random_ids(
+    app_factory: Callable[..., App], engine: sa.Engine, id_type: Any, default: Any, role: str
+) -> None:
+    # contract: Q9
+    fill(engine, table := outbox(id_type, default=default), *"abcdefgh")
+    roles = {role: "customer", **ROLES}
+    with pytest.raises(StartRefused, match=r'random UUIDs. Set priority=.*AdvisoryLock\("{customer}"\)'):
+        run(app_factory(), QueueTable(table, **roles), fifo=role == "group")
+    assert run(app_factory(), QueueTable(table, priority="number", **roles), fifo=role == "group") == [*"abcdefgh"]
+
+
+@on_sqlite
+def test_random_ids_can_take_turns(app: App, engine: sa.Engine) -> None:
+    # contract: Q9
+    fill(engine, table := outbox(sa.Uuid, default=uuid.uuid4), *"abc")
+    assert sorted(run(app, QueueTable(table, id="id", payload="body", claim=AdvisoryLock("{customer}")))) == [*"abc"]
+
+
+@on_sqlite
+def test_ids_that_only_end_with_a_random_uuid_have_an_order(app: App, engine: sa.Engine) -> None:
+    # contract: Q9
+    numbers = count()
+    fill(engine, table := outbox(sa.String(40), default=lambda: f"{next(numbers)}-{uuid.uuid4()}"), *"abcdefgh")
+    assert run(app, QueueTable(table, group="customer", **ROLES), fifo=True) == [*"abcdefgh"]
+
+
+@pytest.mark.databases("postgresql", reason="Q9: only PostgreSQL has this function")
+def test_random_ids_of_the_server_are_refused(app: App, engine: sa.Engine) -> None:
+    # contract: Q9
+    fill(engine, outbox(sa.Uuid, server_default=sa.func.gen_random_uuid()), "a")
+    with pytest.raises(StartRefused, match="random UUIDs"):
+        run(app, QueueTable(outbox(sa.Uuid), group="customer", **ROLES), fifo=True)
+
+
+@on_sqlite
+def test_random_ids_of_a_dataclass_are_refused(app: App) -> None:
+    # contract: Q9
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Mail(Base):
+        __tablename__ = "mail"
+        body: Mapped[str] = mapped_column(sa.Text)
+        customer: Mapped[int] = mapped_column(sa.Integer)
+        id: Mapped[uuid.UUID] = mapped_column(primary_key=True, default_factory=uuid.uuid4)
+
+    with pytest.raises(StartRefused, match="random UUIDs"):
+        run(app, QueueTable(Mail, id="id", payload="body", group="customer", claim=AdvisoryLock("{id}")), fifo=True)
+
+
+# --- times ------------------------------------------------------------------------------------------------------------
+
+
+def run_in_zones(database: Database, machine: str, session: str, column: sa.Column[Any]) -> list[str]:
+    """Insert and run a row, with a `run_at` or an `until` of the caller's."""
+    table = mail_table(sa.Column("run_at", ZONELESS), column)
+    with process_in(machine), closing(App(engine := engine_in(session, database.sync_url))) as app:
+        fill(engine, table, "a")
+        with engine.begin() as conn:  # MySQL rounds a time up to the next second
+            if database.dialect in ("mysql", "mariadb") and not isinstance(column.type, UnixTime):
+                conn.exec_driver_sql(f"UPDATE mail SET `{column.name}` = `{column.name}` - INTERVAL 1 SECOND")
+        return run(app, QueueTable(table, run_at="run_at", **ROLES))
+
+
+def local_now(dialect: str, *, later: bool = False) -> Any:
+    if dialect == "sqlite":
+        return sa.func.datetime("now", "localtime", *["+1 hour"] * later)
+    hour = "interval '1 hour'" if dialect == "postgresql" else "interval 1 hour"
+    return sa.text(f"(now() + {hour})") if later else sa.func.now()
+
+
+def utc_now() -> datetime:
+    return datetime.now(UTC).replace(tzinfo=None)
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("name", ["run_at", "until"])
+@pytest.mark.parametrize("where", ["server_default", "default"])
+def test_the_databases_local_time_is_refused_in_the_east(migrated_database: Database, name: str, where: str) -> None:
+    # contract: Q13
+    column = sa.Column(name, ZONELESS, **{where: local_now(migrated_database.dialect)})
+    with pytest.raises(StartRefused, match=f"column '{name}' has no time zone.*Change the default"):
+        run_in_zones(migrated_database, EAST, EAST, column)
+
+
+def test_the_databases_local_time_runs_at_once_in_the_west(migrated_database: Database) -> None:
+    # contract: Q13
+    column = sa.Column("run_at", ZONELESS, server_default=local_now(migrated_database.dialect))
+    assert run_in_zones(migrated_database, WEST, WEST, column) == ["a"]
+
+
+def test_a_delay_in_local_time_is_refused_in_the_west(migrated_database: Database) -> None:
+    # contract: Q13
+    column = sa.Column("run_at", ZONELESS, server_default=local_now(migrated_database.dialect, later=True))
+    with pytest.raises(StartRefused, match="column 'run_at' has no time zone"):
+        run_in_zones(migrated_database, WEST, WEST, column)
+
+
+@pytest.mark.parametrize("kind", [ZONELESS, sa.DateTime(timezone=True), Unchanged()], ids=repr)
+@pytest.mark.parametrize("default", [datetime.now, datetime.today])
+def test_the_machines_local_time_is_refused_in_the_east(migrated_database: Database, kind: Any, default: Any) -> None:
+    # contract: Q13
+    with pytest.raises(StartRefused, match=r"'run_at' defaults to a time without a zone.*hours late"):
+        run_in_zones(migrated_database, EAST, "UTC", sa.Column("run_at", kind, default=default))
+
+
+@pytest.mark.databases(*SERVERS, reason="Q13: SQLite's sessions have no zone")
+def test_a_naive_utc_is_refused_if_a_western_session_reads_it(migrated_database: Database) -> None:
+    # contract: Q13
+    with pytest.raises(StartRefused, match=r"hours late.*func.now\(\)"):
+        run_in_zones(migrated_database, "UTC", WEST, sa.Column("run_at", ZONED, default=datetime.utcnow))
+
+
+@pytest.mark.parametrize(
+    ("zone", "kind", "default"),
+    [
+        pytest.param(EAST, ZONELESS, utc_now, id="the advice"),
+        pytest.param(EAST, ZONED, sa.func.now(), id="the advice with a zone"),
+        pytest.param(EAST, ZONELESS, datetime.utcnow, id="utcnow"),
+        pytest.param(EAST, UnixTime(), datetime.now, id="a type that converts"),
+        pytest.param(WEST, ZONELESS, datetime.now, id="west"),
+        pytest.param("UTC", ZONELESS, datetime.now, id="utc"),
+    ],
+)
+def test_a_default_that_is_due_at_once_runs(migrated_database: Database, zone: str, kind: Any, default: Any) -> None:
+    # contract: Q13
+    assert run_in_zones(migrated_database, zone, zone, sa.Column("run_at", kind, default=default)) == ["a"]
+
+
+@pytest.mark.databases("postgresql", reason="Q13: the tests' sessions on MySQL have no summer time, unlike the machine")
+def test_the_machines_local_time_runs_if_its_session_reads_it(migrated_database: Database) -> None:
+    # contract: Q13
+    assert run_in_zones(migrated_database, EAST, EAST, sa.Column("run_at", ZONED, default=datetime.now)) == ["a"]
