@@ -37,6 +37,7 @@ PRIVATE = {
     "alembic.autogenerate.api:AutogenContext": "_name_filters _object_filters",
     "alembic.util:Dispatcher": "_registry",
     # Drivers
+    "aiosqlite:Connection": "_conn _execute",
     "asyncmy.connection:Connection": "_client_flag _request_authentication _ssl_context _transport server_capabilities",
     "asyncpg:Connection": "_cancel_current_command _check_open _config _execute _get_statement _loop _protocol"
     " _stmt_cache _stmt_cache_enabled _stmt_exclusive_section _transport ignore_custom_codec",
