@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from rowlock import App, BatchEnded, Context, Dead, Event, Snooze
 from rowlock.otel import instrument
 from support.databases import Database
-from support.live import Live
+from support.live import Live, hang_until_timeout
 from support.waiting import wait_until_async
 
 
@@ -95,6 +95,47 @@ async def test_an_enqueue_and_its_attempts(
     assert sum(point.value for point in metrics["messaging.client.consumed.messages"]) == 2
     assert sum(point.count for point in metrics["messaging.process.duration"]) == 2
     assert sum(point.value for point in metrics["rowlock.claimed"]) == 2
+
+
+class DeclinedError(Exception):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("end", "error_type"),
+    [("raises", f"{__name__}.DeclinedError"), ("hangs", "TimeoutError"), ("gives up", "dead"), ("succeeds", None)],
+)
+async def test_metrics_have_buckets_and_the_required_attributes(
+    live: Live, spans: InMemorySpanExporter, tracing: TracerProvider, end: str, error_type: str | None
+) -> None:
+    # contract: H6
+    reader = InMemoryMetricReader()
+    instrument(live.app, tracer_provider=tracing, meter_provider=MeterProvider([reader]))
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="bill")
+    async def bill() -> Dead | None:
+        if end == "raises":
+            raise DeclinedError
+        if end == "hangs":
+            await hang_until_timeout()
+        return Dead("no such card") if end == "gives up" else None
+
+    async with live.worker():
+        await live.ended(bill.enqueue())
+    [resource] = (reader.get_metrics_data() or pytest.fail("no metrics")).resource_metrics
+    points = {metric.name: metric.data.data_points[0] for metric in resource.scope_metrics[0].metrics}
+    for name in ("messaging.process.duration", "rowlock.queue.latency"):
+        assert {0.001, 0.1, 1.0, 3600.0} <= set(points[name].explicit_bounds)
+    assert {
+        name: (point.attributes["messaging.operation.name"], point.attributes.get("error.type"))
+        for name, point in points.items()
+        if name.startswith("messaging.")
+    } == {
+        "messaging.client.sent.messages": ("create", None),
+        "messaging.client.consumed.messages": ("process", error_type),
+        "messaging.process.duration": ("process", error_type),
+    }
+    assert (spans.get_finished_spans()[-1].attributes or {}).get("error.type") == error_type
 
 
 async def test_a_hook_adds_headers(app_factory: Callable[..., App], database: Database) -> None:  # contract: H2

@@ -30,7 +30,9 @@ def settled(attempt: Attempt, settlement: Settlement, result: SettleResult, caus
     for hook in attempt.owner.hooks.after_settlement:
         hook(attempt.record)
     if resources.emits_settled:
-        _emit("settled", attempt, outcome, state=state, waits_for=_waits_for(settlement, result, outcome))
+        waits_for = _waits_for(settlement, result, outcome)
+        error_class = settlement.error_class if outcome == settlement.outcome else None
+        _emit("settled", attempt, outcome, state=state, waits_for=waits_for, error_class=error_class)
     if state is State.BLOCKED:
         attempt.series.count_blocked(str(settlement.category))
     if state is State.DEAD or state is State.BLOCKED:
