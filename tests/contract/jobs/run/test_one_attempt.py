@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, Snooze
 from rowlock.errors import Stopped
+from rowlock.worker.attempts.stray_tasks import current
 from support.databases import Database
 from support.live import Live
 from support.proxy import Proxy
@@ -68,6 +69,32 @@ async def test_a_shutdown_spends_an_attempt_only_if_it_is_the_only_one(
     await app.aclose()
     assert app.jobs.get(id_).state == state
     assert is_called_half_done(app, id_) == {state == "dead"}
+
+
+@pytest.mark.parametrize(("stored", "declared", "state"), [(1, 5, "dead"), (5, 1, "pending")])
+async def test_the_attempts_of_the_enqueue_decide(
+    live_factory: Callable[..., Live], stored: int, declared: int, state: str
+) -> None:
+    # contract: J1, M6
+    web, live = live_factory(), live_factory(runtime={"shutdown_ms": 1})
+    is_marked: list[bool] = []
+    began = asyncio.Event()
+
+    @live.jobs.job(name="pay", max_attempts=declared, timeout=60)
+    async def pay() -> None:
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_marked.append(current.get().lease.in_shutdown)
+
+    def signature() -> None: ...
+
+    job = web.app.declare("pay", signature=signature, max_attempts=stored, timeout=60).enqueue()
+    async with live.worker():
+        await wait_until_async(began.is_set)
+    assert (live.row(job).state, live.row(job).attempt) == (state, 1 if state == "dead" else 0)
+    assert is_marked == [state == "pending"], "the mark refunds the attempt if the worker is killed"
 
 
 @only_logic
