@@ -27,7 +27,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.store.admin.records import JobRecord, unfinished_under_key
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
 from rowlock.store.connections.targets import given_engines
-from rowlock.worker.attempts import thread_calls
+from rowlock.worker.attempts import default_executor
 from rowlock.worker.attempts.handler import NotReceivedError
 from rowlock.worker.handler_processes.messages import Ended as PortableError
 from rowlock.worker.host import (
@@ -185,7 +185,7 @@ def run_worker(app: App, host: Host) -> None:
     from rowlock.worker.process import serve
 
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        thread_calls.install(runner.get_loop())
+        default_executor.install(runner.get_loop())
         runner.run(serve.hosted(app, host))
 
 

@@ -129,6 +129,10 @@ class Capacity:
                 left = min(left, numbers.rate - self._starts[limit][0])
         return max(left, 0)
 
+    def excludes_others(self, lock: str | None, limit: str | None) -> bool:
+        """Return whether a running job with this lock and limit can make others wait. A rate counts only starts."""
+        return lock is not None or (limit is not None and self._values_of(limit).concurrency is not None)
+
     def full(self, limit: str) -> str | None:
         """Return a message that explains why the limit is full, or None if it isn't."""
         self.look_up([limit])

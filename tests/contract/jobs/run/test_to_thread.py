@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from rowlock import Ack, App, Context, Retry, Snooze, current_context
+from rowlock.worker.attempts.default_executor import MAX_THREADS
 from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.attempts.thread_calls import MAX_THREADS
 from support.databases import Database
 from support.live import Live, time_out
 from support.queue_tables import Queue
-from support.waiting import BOUND, wait_until
+from support.waiting import BOUND, wait_until, wait_until_async
 
 pytestmark = pytest.mark.rest
 only_logic = pytest.mark.databases("sqlite", reason="R3: a worker's threads don't depend on the database")
@@ -71,7 +71,7 @@ def test_no_retry_and_no_job_with_its_lock_runs_beside_a_call(bank: Bank, dialec
     async def charge() -> Any:
         if end in {"wait_for", "retry"} and not bank.answers.is_set():
             call = asyncio.ensure_future(asyncio.to_thread(bank.call, is_slow=False))
-            await asyncio.sleep(0)
+            await wait_until_async(lambda: bank.calls)  # a call that is cancelled before its start never runs
             return Retry() if end == "retry" else await asyncio.wait_for(call, 0)
         with suppress(*[asyncio.CancelledError] * (end == "swallowed")):
             await asyncio.to_thread(bank.call)
