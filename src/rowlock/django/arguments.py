@@ -7,25 +7,51 @@ import inspect
 import json
 from collections.abc import Mapping, Sequence
 from inspect import Parameter
+from types import NoneType
 from typing import Any, cast
 
 from rowlock.django.compat import normalize_json
+from rowlock.errors import EncodeError
 from rowlock.model.helpers.introspection import inspect_signature
 from rowlock.model.payload.parameters import WRAPPER_KWARGS
 from rowlock.model.payload.scalars import is_lazy_text
+from rowlock.model.payload.size_budget import (
+    ITEM_BYTES,
+    BudgetSpentError,
+    convert_within,
+    paying_for_each,
+    spend,
+    too_large,
+)
 
 
-def to_json_value(value: Any) -> Any:
-    """Return the value after a JSON round trip: tuples become lists, and keys become strings. Raises TypeError."""
-    return json.loads(json.dumps(normalize_json(_with_plain_text(value))))
+def to_json_value(value: Any, max_bytes: int) -> Any:
+    """Return the value after a JSON round trip: tuples become lists, and keys become strings.
+
+    Raises TypeError, and `EncodeError` if the JSON would be far larger than `max_bytes`.
+    """
+    try:
+        plain = convert_within(max_bytes, _with_plain_text, value)
+    except BudgetSpentError:
+        raise EncodeError(f"For this task, {too_large(None, max_bytes)}") from None
+    return json.loads(json.dumps(normalize_json(plain)))
 
 
 def _with_plain_text(value: Any) -> Any:
-    """Replace lazy strings, such as translations, by their text."""
+    """Replace lazy strings, such as translations, by their text. Pay for the size of all that Django would convert."""
+    if type(value) in (int, float, bool, NoneType):
+        return value
+    if isinstance(value, str | bytes):
+        spend(len(value))
+        return value
     if isinstance(value, Mapping):
+        spend(len(value) * ITEM_BYTES)
         return {_with_plain_text(key): _with_plain_text(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
+        spend(len(value))
         return tuple(map(_with_plain_text, value))
+    if isinstance(value, Sequence):  # such as a range, which can be too long for `len`
+        return tuple(map(_with_plain_text, paying_for_each(value, 1)))
     return str(value) if is_lazy_text(value) else value
 
 

@@ -12,12 +12,13 @@ import enum
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Any, cast
+from typing import Any
 
 from rowlock.model.payload.fingerprint import Schema
 from rowlock.model.payload.model_id import why_forbidden
-from rowlock.model.payload.scalars import SCALARS
+from rowlock.model.payload.scalars import ARE_PLAIN, SCALARS
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
+from rowlock.model.payload.size_budget import ENTRY_BYTES, SHORT_LIST, paying_for_each, spend
 
 # The maximum nesting depth of objects and arrays in the payload of a recursive type. Encoding and decoding
 # share this fixed limit, so whether a value is accepted doesn't depend on the caller's stack depth.
@@ -25,6 +26,7 @@ NESTING_LIMIT = 100
 
 _Convert = Callable[[Any], Any]
 _NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable types that aren't accepted as sequences
+_SIZED = (list, tuple, set, frozenset)
 
 
 def refuse_forbidden(value: object) -> None:
@@ -46,7 +48,9 @@ def optional_shape(inner: Shape) -> Shape:
     def decode(raw: Any) -> Any:
         return None if raw is None else decode_inner(raw)
 
-    return Shape("optional", encode, decode, lambda outer: ["optional", inner.schema(outer)])
+    return Shape(
+        "optional", encode, decode, lambda outer: ["optional", inner.schema(outer)], is_untyped=inner.is_untyped
+    )
 
 
 def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list, tuple)) -> Shape:
@@ -57,13 +61,21 @@ def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list
     encode_item = item.encode
     decode_item = item.decode
     name = kind.__name__
+    item_bytes = item.min_bytes + len(",")
+    are_plain = ARE_PLAIN.get(encode_item)
 
     def encode(value: Any) -> Any:
         if type(value) is not kind:
             refuse_forbidden(value)
             if not isinstance(value, takes) or isinstance(value, _NO_SEQUENCES):
                 raise wrong_kind(f"a {name}", value)
-        return each_item(encode_item, cast("Iterable[Any]", value))
+            if type(value) not in _SIZED:
+                return each_item(encode_item, paying_for_each(value, item_bytes))
+        if are_plain is None or len(value) > SHORT_LIST:
+            spend(len(value) * item_bytes)
+        if are_plain is not None and are_plain(value):
+            return [*value]
+        return each_item(encode_item, value)
 
     def decode(raw: Any) -> Any:
         if type(raw) is not list:
@@ -133,19 +145,19 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
 
 
 def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
-    """Return the codec for `dict[K, X]` or `Mapping[K, X]`.
-
-    Keys may be sensitive, so error paths show an entry's index instead.
-    """
+    """Return the codec for `dict[K, X]` or `Mapping[K, X]`."""
+    encode_key = key.encode
     encode_item = item.encode
     decode_item = item.decode
+    entry_bytes = ENTRY_BYTES + item.min_bytes - 1
 
     def encode(value: Any) -> Any:
         if type(value) is not dict:
             refuse_forbidden(value)
             if not isinstance(value, Mapping):
                 raise wrong_kind("a dict", value)
-        return each_entry(key.encode, encode_item, value)
+        spend(len(value) * entry_bytes)
+        return each_entry(encode_key, encode_item, value)
 
     def decode(raw: Any) -> Any:
         if type(raw) is not dict:
@@ -170,16 +182,17 @@ def int_key_shape(key: Shape) -> Shape:
 def each_entry(key: _Convert, item: _Convert, values: Mapping[Any, Any]) -> dict[str, Any]:
     """Convert the keys and values of a mapping."""
     done: dict[str, Any] = {}
-    part = ""
-    try:
-        for name, value in values.items():
-            part = "{key of entry %d}"
+    for name, value in values.items():
+        try:
             plain = key(name)
-            part = "{entry %d}"
+        except TypeMismatch as mismatch:
+            mismatch.under(f"{{key of entry {len(done)}}}")
+            raise
+        try:
             done[plain] = item(value)
-    except TypeMismatch as mismatch:
-        mismatch.under(part % len(done))
-        raise
+        except TypeMismatch as mismatch:
+            mismatch.under_entry(values, name, len(done))
+            raise
     if len(done) != len(values):  # distinct keys can collide after conversion, if a str subclass has its own hash
         raise TypeMismatch("two keys would be stored as the same string. Use distinct keys.")
     return done
@@ -227,12 +240,13 @@ def id_shape(identity: str, key: Shape) -> Shape:
 
 def recursive_shape(target: Callable[[], Shape]) -> Shape:
     """A recursive reference to a payload class. `target` is called after the whole type is compiled."""
-    return Shape(
-        "recursive",
-        lambda value: target().encode(value),
-        lambda raw: target().decode(raw),
-        lambda outer: target().schema(outer),
-    )
+
+    def encode(value: Any) -> Any:
+        shape = target()
+        spend(shape.min_bytes - 1)  # the enclosing collection may have paid for one byte
+        return shape.encode(value)
+
+    return Shape("recursive", encode, lambda raw: target().decode(raw), lambda outer: target().schema(outer))
 
 
 def refuse_depth(plain: Any) -> None:

@@ -10,7 +10,7 @@ import binascii
 import math
 import re
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal, InvalidOperation
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -21,6 +21,7 @@ from uuid import UUID
 import msgspec
 
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
+from rowlock.model.payload.size_budget import SHORT_TEXT, spend
 
 INT_MIN = -(2**63)
 INT_MAX = 2**63 - 1
@@ -63,6 +64,13 @@ def _encode_int(value: Any) -> int:
     if INT_MIN <= value <= INT_MAX:
         return value
     raise TypeMismatch("the int doesn't fit in 64 bits. Declare and pass it as a str or a Decimal.")
+
+
+def _are_plain_ints(values: Iterable[Any]) -> bool:
+    for value in values:  # noqa: SIM110  # `all` takes twice as long
+        if type(value) is not int or not INT_MIN <= value <= INT_MAX:
+            return False
+    return True
 
 
 def _decode_int(raw: Any) -> int:
@@ -110,6 +118,8 @@ def encode_str(value: Any) -> str:
     """Validate a string value or a dict key, and return it as a plain `str`."""
     if type(value) is not str:
         value = _plain(str(value) if is_lazy_text(value) else value, str, "a str", str.__str__)
+    if len(value) > SHORT_TEXT:
+        spend(len(value))
     if not value.isascii():
         try:
             value.encode()
@@ -117,6 +127,13 @@ def encode_str(value: Any) -> str:
             # `from None`, because the UnicodeEncodeError contains the string, which may be secret
             raise TypeMismatch("the str has a lone surrogate, which UTF-8 can't store. Remove it.") from None
     return value
+
+
+def _are_plain_strs(values: Iterable[Any]) -> bool:
+    for value in values:  # noqa: SIM110  # `all` takes twice as long
+        if type(value) is not str or len(value) > SHORT_TEXT or not value.isascii():
+            return False
+    return True
 
 
 def decode_str(raw: Any) -> str:
@@ -129,6 +146,7 @@ def decode_str(raw: Any) -> str:
 def _encode_bytes(value: Any) -> str:
     if type(value) is not bytes:
         value = _plain(value, bytes, "bytes", lambda v: bytes(memoryview(v)))
+    spend(len(value))
     return b64encode(value).decode("ascii")
 
 
@@ -268,6 +286,8 @@ def _shape(name: str, encode: Callable[[Any], Any], decode: Callable[[Any], Any]
 
 
 SCALARS = {tp: _shape(*codec) for tp, codec in _CODECS.items()}
+ARE_PLAIN: dict[object, Callable[[Iterable[Any]], bool]] = {encode_str: _are_plain_strs, _encode_int: _are_plain_ints}
+"""For the commonest encoders, a test that they would return all values as they are. It spares a call for each item."""
 _DATETIME = SCALARS[datetime]
 _DATE = SCALARS[date]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -29,13 +29,17 @@ _JSON_NAMES: dict[type, str] = {
 class Shape:
     """The compiled codec of one annotation: its JSON encoder, its decoder, and its schema.
 
-    `encode` and `decode` raise `TypeMismatch`. `kind` names the sort of shape.
+    `encode` and `decode` raise `TypeMismatch`. `kind` names the sort of shape. `min_bytes` is the least size of a
+    value's JSON, without the parts that `encode` pays for (`size_budget.py`). `is_untyped` is true for `Any`, and for
+    collections of it.
     """
 
     kind: str
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
     schema: Callable[[Outer], Schema]
+    min_bytes: int = 1
+    is_untyped: bool = False
 
 
 class TypeMismatch(Exception):  # noqa: N818  # it never leaves the codec, which turns it into an error with a full path
@@ -49,14 +53,14 @@ class TypeMismatch(Exception):  # noqa: N818  # it never leaves the codec, which
         self.rule = rule
         self._parts: list[str] = []
 
-    def add_advice(self, advice: str) -> None:
-        """Append what the user should do."""
-        self.rule += f". {advice}"
-
     def under(self, part: str) -> TypeMismatch:
         """Prepend a segment to the error's field path."""
         self._parts.append(part)
         return self
+
+    def under_entry(self, entries: Mapping[Any, Any], key: object, index: int) -> TypeMismatch:
+        """Prepend a dict's entry to the path. Its key may be sensitive, so the path has its index."""
+        return self.under(f"{{entry {index}}}")
 
     def path(self, root: str) -> str:
         """Return the field's full path. A very long path is shortened in the middle."""

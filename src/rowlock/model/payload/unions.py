@@ -10,7 +10,7 @@ dataclasses) it also names the member, as in `{"UUID": "…"}`, so that the hand
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import combinations
+from itertools import combinations, tee
 from typing import Any, NamedTuple
 
 from rowlock.model.payload.annotations import FieldPath
@@ -18,6 +18,7 @@ from rowlock.model.payload.compatibility import is_plain_json, json_types
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.fingerprint import canonical_json
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
+from rowlock.model.payload.size_budget import balance, refund
 
 
 class Member(NamedTuple):
@@ -65,14 +66,24 @@ def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Membe
 
     The value's exact class is tried first, because `float` also accepts an int.
     """
-    if isinstance(value, Iterator) and any(member.cls is Iterable for member in members):
-        value = list(value)  # copy the iterator, so that a failed union member doesn't consume its items
+    is_iterator = isinstance(value, Iterator)
     closest = None
-    for member in sorted(members, key=lambda member: member.cls is not type(value)):
+    earlier = balance()
+    for member in _exact_first(members, type(value)):
+        tried = value
+        if is_iterator and member.cls is Iterable:
+            value, tried = tee(value)  # so that a failed member doesn't consume the items
         try:
-            return convert(member, value)
+            return convert(member, tried)
         except TypeMismatch as mismatch:
-            if member.cls is type(value):
+            refund(earlier)
+            if member.cls is type(value) or tried is not value:
                 closest = mismatch
     refuse_forbidden(value)
     raise closest or wrong_kind(wanted, value)
+
+
+def _exact_first(members: Sequence[Member], cls: type) -> Sequence[Member]:
+    if members[0].cls is cls:
+        return members
+    return sorted(members, key=lambda member: member.cls is not cls)
