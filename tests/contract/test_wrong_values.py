@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 from rowlock import Batch
-from rowlock.errors import ArgumentError
+from rowlock.errors import ArgumentError, NotFound
 from support.databases import Database
 from support.public_calls import Parameter, PublicCalls
 from support.shop import Shop, only_logic, open_shop
@@ -18,6 +19,7 @@ from support.statements import all_statements
 shop = pytest.fixture(open_shop)
 UNCHECKED_FLAGS = {"return_exceptions", "schedules"}
 """Flags of a handler's and of a test's own code, which get no value from outside."""
+ID_NAMES = {"id", "ids", "after", "batch", "parent"}
 
 
 @pytest.fixture
@@ -77,3 +79,35 @@ def test_a_flag_is_true_or_false(calls: PublicCalls, database: Database) -> None
         if sent:
             accepted.append(f"{flag} reached the database")
     assert accepted == []
+
+
+@pytest.mark.rest
+def test_an_id_that_no_column_holds_is_refused(calls: PublicCalls) -> None:
+    # contract: O11
+    wrong = []
+    ids = [each for each in calls.parameters(lambda annotation: "int" in annotation) if each.name in ID_NAMES]
+    assert {"Batches.aget(id)", "StoredJobs.attempts(id)", "Job.signal(id)"} <= set(map(str, ids))
+    for parameter in ids:
+        for value in (2**63, -(2**64), 10**5000, str(2**63), "9" * 5000):
+            try:
+                parameter.call([value] if parameter.name == "ids" else value)
+            except (NotFound, ArgumentError):
+                continue
+            except Exception as error:
+                wrong.append(f"{parameter} raised {type(error).__name__}")
+            else:
+                wrong.append(f"{parameter} accepted it")
+    assert wrong == []
+
+
+@only_logic
+def test_an_id_without_filters_is_refused_too(shop: Shop) -> None:
+    # contract: O11
+    jobs = shop.t.app.jobs
+    changes = jobs.cancel, jobs.replay, jobs.purge, jobs.rerun, jobs.run_now, partial(jobs.update, priority=1)
+    for method in (jobs.get, partial(jobs.prioritize, to=1), *changes):
+        for id in (2**63, 10**5000):
+            with pytest.raises(NotFound, match=r"No job has the id .* Ids go from 1 to 9223372036854775807"):
+                method(id)
+    with pytest.raises(NotFound, match="No batch has the id 9223372036854775808"):
+        shop.t.app.batches.get(2**63)

@@ -130,9 +130,11 @@ def test_a_missing_result_is_explained(case: TestApp, jobs: JobGroup) -> None:
     assert other.result(done) is None  # it keeps nothing, and has succeeded
     with pytest.raises(NotFound, match="is a call of 'other', not of 'count'"):
         count.result(done)
-    for unknown in (done + 1, -1, 2**70):
+    for unknown in (done + 1, -1):
         with pytest.raises(NotFound, match="isn't committed yet"):
             count.result(unknown)
+    with pytest.raises(NotFound, match=f"No job has the id {2**70}"):
+        count.result(2**70)
 
 
 def test_a_replayed_record_has_a_result_like_any_other(case: TestApp, jobs: JobGroup) -> None:
