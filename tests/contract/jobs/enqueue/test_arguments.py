@@ -15,6 +15,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, Literal, NotRequired, TypedDict, Unpack
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -471,3 +472,21 @@ def test_callbacks_and_schedules_get_arguments_hooks_and_events(
         app.batch(then=report.using(key="k"))
     with pytest.raises(ArgumentError):
         app.batch(then=report.using(debounce=5))
+
+
+def test_a_datetime_keeps_its_offset_in_the_payload_and_in_a_lock(engine: sa.Engine) -> None:
+    # contract: W1
+    app = App(engine, max_attempts=1, timeout=30)
+    got: list[tuple[str, str | None]] = []
+
+    @app.job(name="book", lock="slot:{at}")
+    def book(at: datetime) -> None:
+        got.append((at.isoformat(), getattr(at.tzinfo, "key", None)))
+
+    with TestApp(app, engine=engine) as t:
+        book.enqueue(datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin")))
+        [row] = rows(engine)
+        assert json.loads(row.payload) == {"at": "2027-03-27T09:00:00+01:00"}
+        assert row.lock_name == "slot:2027-03-27T09:00:00+01:00"
+        t.drain()
+    assert got == [("2027-03-27T09:00:00+01:00", None)]
