@@ -11,6 +11,7 @@ from kombu import Exchange, Queue
 
 from rowlock import App
 from rowlock.celery import attach
+from rowlock.errors import DeclarationError
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_common_settings_get_no_warning(named) -> None:
 def test_one_warning_names_all_other_settings(named) -> None:
     # contract: Y6
     queues = [
-        Queue("a", queue_arguments={"x-dead-letter-exchange": "dead"}, message_ttl=5),
+        Queue("a", queue_arguments={"x-dead-letter-exchange": "dead"}, max_length=5),
         Queue("b", Exchange("b", "x-delayed-message", arguments={"alternate-exchange": "c"})),
         Queue("c", consumer_arguments={"x-priority": 1}),
     ]
@@ -63,7 +64,7 @@ def test_one_warning_names_all_other_settings(named) -> None:
         "task_queues": queues,
         "worker_pool_restarts": True,
     }
-    of_queues = ("alternate-exchange", "consumer_arguments", "exchange", "message_ttl", "x-dead-letter-exchange")
+    of_queues = ("alternate-exchange", "consumer_arguments", "exchange", "max_length", "x-dead-letter-exchange")
     assert named(settings) == [
         [
             "broker_connection_max_retries",
@@ -75,6 +76,13 @@ def test_one_warning_names_all_other_settings(named) -> None:
             "worker_pool_restarts",
         ]
     ]
+
+
+@pytest.mark.parametrize("options", [{"message_ttl": 0}, {"queue_arguments": {"x-message-ttl": 500}}])
+def test_a_queues_time_to_live_is_refused(named, options: dict[str, object]) -> None:
+    # contract: Y6
+    with pytest.raises(DeclarationError, match=r"'codes' has a time to live.*set `expires`"):
+        named({"task_queues": [Queue("celery"), Queue("codes", **options)]})
 
 
 @pytest.mark.parametrize(
