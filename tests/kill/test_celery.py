@@ -200,6 +200,24 @@ def test_celery_enforces_time_limits_and_a_revoke_passes_its_signal_on(shop):
     assert worker.wait() == 0
 
 
+def test_a_cancel_terminates_and_revokes_a_running_task_once(shop):
+    # contract: Y4
+    kit = shop("prefork", more=TIDY)
+    tasks, worker = kit.module, start(kit, "--concurrency=1")
+    running = tasks.stubborn.delay()
+    kit.wait_for("stubborn")
+    waiting = tasks.stubborn.apply_async(countdown=3_600)
+    tasks.app.jobs.cancel(job="stubborn", state="running")
+    wait_until(lambda: tasks.app.jobs.list(state="cancelled").items)
+    tasks.app.jobs.cancel(job="stubborn")  # a second announcement of the first cancel would come before this one's
+    kit.wait_for("revoked None")
+    assert (running.state, waiting.state) == ("REVOKED", "REVOKED")
+    assert [each.what for each in kit.effects() if each.what.startswith("revoked")] == ["revoked 15", "revoked None"]
+    assert [job.attempt for job in tasks.app.jobs.list(job="stubborn").items] == [0, 1]
+    worker.term()
+    assert worker.wait() == 0
+
+
 NOTE_ACCEPTED = """
 from celery.worker.request import Request
 

@@ -85,6 +85,8 @@ class Runner:
                 with suppress(DatabaseUnavailable):  # the job then shows the loss of the process, and not the outage
                     if ended.how == "lost" and (outcome := self._ended_before_crash(ctx, request)):
                         return outcome
+                if ended.is_announced and ended.how in ("crashed", "failed"):  # Celery has terminated the task
+                    return Discarded(expired=False, started=True)
                 return self._outcome(ended, own, stored, request)
         except Unsent as unsent:
             raise HandlerKilled(str(unsent)) from None

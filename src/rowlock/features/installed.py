@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rowlock.features.batches.feature import BatchesFeature
+from rowlock.features.cancelled_tasks.feature import CancelledTasksFeature
 from rowlock.features.debounce.feature import DebounceFeature
 from rowlock.features.expiry.feature import ExpiryFeature
 from rowlock.features.follow_ups.feature import FollowUpsFeature
@@ -25,6 +26,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     DebounceFeature(),
     BatchesFeature(),
     OrderFeature(),  # after those that can end a job, so that one round of a drain releases its successor
+    CancelledTasksFeature(),
     RetentionFeature(),
     QueueTablesFeature(),
 )

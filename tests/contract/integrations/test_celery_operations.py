@@ -115,10 +115,11 @@ def test_a_cancel_of_a_running_task_reaches_its_retry(shop: Shop, kit):
         shop.app.jobs.cancel(current_context().id)
         raise self.retry(countdown=3600)
 
-    charge.delay()
+    result = charge.delay()
     kit.drain()
     kit.drain()
-    assert [job.state for job in shop.jobs()] == ["succeeded", "cancelled"]
+    assert [job.state for job in shop.jobs(job="charge")] == ["succeeded", "cancelled"]
+    assert result.state == "REVOKED"
 
 
 @on_sqlite
