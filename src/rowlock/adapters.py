@@ -26,6 +26,7 @@ from rowlock.model.payload.signature import read_parameters
 from rowlock.model.settings.settings import Settings
 from rowlock.store.admin.records import JobRecord, unfinished_under_key
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
+from rowlock.store.connections.registry import current_or_main_schema
 from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts import default_executor
 from rowlock.worker.attempts.handler import NotReceivedError
@@ -53,6 +54,7 @@ __all__ = [
     "Retried",
     "add_problems",
     "cover_time_limit",
+    "current_or_main_schema",
     "declare_task",
     "has_unfinished",
     "hosting",

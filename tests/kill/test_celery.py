@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
@@ -632,6 +633,26 @@ def test_a_move_takes_only_known_tasks_or_the_named_queues(shop, broker, monkeyp
         billing.send_task("say", queue=queue)
     wait_until(lambda: length(url, queue) == 2)
     assert move(url, (), lambda *_: None)[0] == {"moved": 1, "left": 1}
+
+
+@on_postgresql
+def test_with_tenants_a_move_goes_to_the_main_schema(shop, broker, monkeypatch):
+    # contract: V3, Y7
+    url, queue = broker
+    more = """
+settings["database"]["default"]["schemas"] = ["acme"]
+tenants = App(settings=settings)
+of_tenants = Celery("tenants", broker=celery.conf.broker_url, fixups=[], set_as_current=False)
+attach(of_tenants, tenants)
+"""
+    module = shop(broker=url, queue=queue, more=more).module
+    monkeypatch.setattr("rowlock.celery.move.PING_S", 0.01)
+    with neighbour(url) as old:
+        old.send_task("say", queue=queue)
+    wait_until(lambda: length(url, queue))
+    with closing(module.tenants) as app:
+        assert module.of_tenants.rowlock.move(url, [queue], lambda *_: None)[0] == {"moved": 1}
+        assert [job.job for job in app.jobs.list(database="default").items] == ["say"]
 
 
 @pytest.mark.rest

@@ -33,7 +33,8 @@ class Shop:
         """Let the jobs of these orders die, by schema."""
         self.down = set(orders)
         for schema, own in orders.items():
-            self.charge.using(schema=schema).enqueue_many(own)
+            with self.app.in_schema(schema):
+                self.charge.enqueue_many(own)
             t.advance("1s")
         t.drain()
         assert t.failures

@@ -16,11 +16,12 @@ lists the private names of Celery that it needs.
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from functools import cache, partial, wraps
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
-from celery import Celery, _state
+from celery import Celery, _state, signals
 
 import rowlock
 import rowlock.django
@@ -92,6 +93,7 @@ class Adapter:
         # A thread without a current application would create a new one, which publishes to amqp://localhost.
         celery.set_default()
         _guard_other_applications()
+        signals.beat_init.connect(_choose_schema_of_beat)
 
     def connected(self) -> Adapter:
         """Return this adapter with all of its parts. In a Django project, this needs the settings."""
@@ -164,6 +166,12 @@ def _guard_other_applications() -> None:
         return send_task(self, name, *args, **options)
 
     cast("Any", Celery).send_task = guarded
+
+
+def _choose_schema_of_beat(sender: Any, **_: Any) -> None:
+    """Let beat's thread send to the main schema. The service keeps the block open for as long as it lives."""
+    block = vars(sender)["rowlock_schema"] = ExitStack()
+    block.enter_context(adapters.current_or_main_schema())
 
 
 def _import_tasks(celery: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from celery.app import control
 from kombu.utils.functional import maybe_list
 
-from rowlock.adapters import NOTES_QUEUE
+from rowlock.adapters import NOTES_QUEUE, current_or_main_schema
 from rowlock.celery import transport
 from rowlock.celery.revocations import REMEMBER, Revocations
 from rowlock.celery.task_jobs import COMMAND
@@ -41,7 +41,8 @@ class Control(control.Control):
         """Carry out a command. With `reply`, return a list with `{name: answer}` for each live worker."""
         if connection is not None and connection.transport.driver_type != transport.NAME:
             return super().broadcast(command, arguments, destination, connection, reply, **options)
-        answer = self._answer(command, arguments or {})
+        with current_or_main_schema():  # a revocation enqueues notes, and Celery's command line can't name a schema
+            answer = self._answer(command, arguments or {})
         if not reply:
             return None
         meant = maybe_list(destination)

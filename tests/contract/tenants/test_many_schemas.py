@@ -381,7 +381,8 @@ def test_a_handlers_prepared_statements_fit_each_schema(make_app: MakeApp, engin
     for name in "a", "b", *run(engine, "SELECT current_schema()"):
         run(engine, f"CREATE TYPE {name}.state AS ENUM ('paid')", f"CREATE TABLE {name}.invoice (state {name}.state)")
     for name in ["a", "b", None] * 2:
-        job.using(schema=name).enqueue()
+        with app.in_schema(name):
+            job.enqueue()
     with app.worker_thread():
         wait_until(lambda: app.metrics()["rowlock_settled"].value() == 6)
     assert errors == []

@@ -561,7 +561,10 @@ def test_a_missing_and_a_locked_schema_hide_no_other(
             done = cli("jobs", "cancel", "--job", "shop.charge", "--all-schemas", "--yes", "--json")
             assert (done.code, done.json["schemas"]) == (1, {f"default.{good}": 2})
             assert re.findall(r"default\.(\w+) has failed", done.err) == [missing, locked, lost]
-            hint = app.jobs.explain(charge.enqueue().id if app.queues.pause("default") else 0).sentence
+            with app.in_schema(None):
+                paused = charge.enqueue().id
+            app.queues.pause("default")
+            hint = app.jobs.explain(paused).sentence
             assert "queues resume default --database default`" in hint  # the command needs its schema
         finally:
             conn.invalidate()
@@ -579,3 +582,12 @@ def test_an_enqueue_by_hand_goes_to_the_named_schema(cli: Cli, shop: Shop, t: Te
     assert [len(shop.app.audit.list(action="enqueue", database=name).items) for name in ALL] == [1, 0, 0, 1]
     t.drain()
     assert set(shop.charged) == {("hooli", 7), (None, 7)}
+
+
+def test_a_schedule_by_hand_can_go_to_the_main_schema(cli: Cli, shop: Shop, t: TestApp) -> None:
+    # contract: V3
+    put = cli(
+        "schedules", "put", "nightly", "shop.charge", "@daily", "--arguments", '{"order": 7}', "--schema", "default"
+    )
+    assert put.code == 0, put.err
+    assert [each.database for each in shop.app.schedules.list()] == ["default"]

@@ -1,0 +1,102 @@
+"""With tenants, an enqueue or a signal must choose its schema (V3)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import AdvisoryLock, App, BatchEnded, Context, QueueTable, Signal
+from rowlock.errors import WrongDatabase
+from rowlock.testing import TestApp
+from support.tenants import Shop
+
+APPROVAL = Signal[bool]("approval")
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop(["acme"])
+
+
+@pytest.fixture
+def kit(shop: Shop) -> Iterator[TestApp]:
+    @shop.app.job(name="done")
+    def done(batch: BatchEnded) -> None: ...
+
+    @shop.app.job(name="fan_out")
+    def fan_out(ctx: Context, enters: bool) -> None:
+        def enqueue_in_schema() -> None:
+            with shop.app.in_schema(ctx.schema):
+                shop.charge.enqueue(2)
+
+        shop.charge.enqueue(1)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(enqueue_in_schema if enters else lambda: shop.charge.enqueue(2)).result()
+
+    with TestApp(shop.app) as made:
+        yield made
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda shop: shop.charge.enqueue(7),
+        lambda shop: shop.charge.using(schema=None).enqueue(7),
+        lambda shop: shop.charge.enqueue_many([7]),
+        lambda shop: shop.app.enqueue_many([shop.charge.using(schema="acme").prepare(7), shop.charge.prepare(8)]),
+        lambda shop: shop.app.batch(then=shop.app.declared_jobs["done"]),
+        lambda shop: shop.app.schedules.put("daily", shop.charge.prepare(7), "0 8 * * *"),
+        lambda shop: shop.charge.using(key="order:7").signal(APPROVAL, True),
+    ],
+)
+def test_a_call_without_a_schema_is_refused(shop: Shop, kit: TestApp, call: Callable[[Shop], Any]) -> None:
+    with pytest.raises(WrongDatabase, match=r"names none.*app.in_schema\(None\)"):
+        call(shop)
+    assert not kit.jobs.list().items
+
+
+async def test_an_async_enqueue_without_a_schema_is_refused(shop: Shop, kit: TestApp) -> None:
+    with pytest.raises(WrongDatabase, match="names none"):
+        await shop.charge.aenqueue(7)
+
+
+@pytest.mark.parametrize("schema", ["acme", None])
+@pytest.mark.parametrize(("enters", "orders"), [(True, [1, 2]), (False, [1])])
+def test_a_jobs_thread_must_enter_its_schema(
+    shop: Shop, kit: TestApp, schema: str | None, enters: bool, orders: list[int]
+) -> None:
+    with shop.app.in_schema(schema):
+        shop.app.declared_jobs["fan_out"].enqueue(enters)
+    kit.drain()
+    assert sorted(shop.charged) == [(schema, order) for order in orders]
+    assert len(kit.failures) == (not enters)
+
+
+def test_a_queue_tables_handler_enqueues_into_the_main_schema(shop: Shop) -> None:
+    orders = sa.Table("orders", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+
+    @shop.app.subscribe(QueueTable(orders, id="id", claim=AdvisoryLock("order-{id}")))
+    def accept(row: dict[str, Any]) -> None:
+        shop.charge.enqueue(row["id"])
+
+    with TestApp(shop.app) as kit:
+        with shop.app.databases["default"].begin() as conn:
+            orders.create(conn, checkfirst=True)
+            accept.insert(id=7, connection=conn)
+        kit.drain()
+    assert shop.charged == [(None, 7)]
+
+
+def test_a_database_without_tenants_needs_no_schema() -> None:
+    databases = {"default": {"url": {"env": "UNSET"}, "schemas": ["acme"]}, "audit": {"url": {"env": "UNSET"}}}
+    app = App(settings={"database": databases})
+
+    @app.job(database="audit", max_attempts=1, timeout=30)
+    def note() -> None: ...
+
+    with TestApp(app):
+        assert note.enqueue().created
