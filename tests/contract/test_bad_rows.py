@@ -477,7 +477,8 @@ def test_a_tenants_crashing_loop_does_not_end_the_worker(  # contract: H1
     monkeypatch.setattr(OutageBackoff, "next", lambda _: 0.01)
     with app.worker_thread():
         wait_until(lambda: app.health()["loops"]["batches@default.acme"]["failures"] > 6)
-        ping.enqueue()
+        with app.in_schema(None):
+            ping.enqueue()
         wait_until(lambda: ran)
         assert app.health()["status"] == "ok"
 

@@ -238,7 +238,7 @@ def test_every_option_reaches_the_row(app_factory: Callable[..., App], engine: s
 @pytest.mark.parametrize("way", [name for name, way in WAYS.items() if not way.own_transaction])
 def test_the_job_is_created_in_the_schema(cli: Cli, way: str) -> None:
     shop = Shop(App(settings={"database": {"default": {"url": {"env": "UNSET"}, "schemas": ["acme"]}}}), cli)
-    with TestApp(shop.app, now=NOW, allow_failures=True) as shop.t:
+    with TestApp(shop.app, now=NOW, allow_failures=True) as shop.t, shop.app.in_schema(None):
         check(shop, WAYS[way], ["schema"])
 
 
