@@ -12,6 +12,7 @@ from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.helpers.source_location import Site
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.jobs.job import Job
+from rowlock.model.settings.settings import unread_file
 from rowlock.store.connections.database import Database
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
@@ -23,6 +24,8 @@ from rowlock.worker.setup.lease_length import given_lease, is_strict
 def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
     """Return the problems that prevent a start. `site` is where the App is created. `queues` is None for all."""
     findings = [Finding(site.file, site.line, "queue", message) for message in _queue_problems(app)]
+    if unread := unread_file(app.settings):
+        findings.insert(0, Finding(unread.path, 1, "settings", unread.message))
     try:
         databases = app.databases
     except RowlockError as exc:  # a secret is missing, or a URL is invalid

@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 
 from rowlock.errors import SettingsError
 from rowlock.model.helpers.validation import did_you_mean
+from rowlock.model.settings.default_file import DEFAULT_FILE, LIKELY_FILES, noting_unread_file
 from rowlock.model.settings.settings import Settings, with_errors
 
 DEFAULT_MAX_ATTEMPTS = 3
@@ -71,7 +72,11 @@ class Config(NamedTuple):
                     "OPTIONS['DATABASE'] to its alias, and put its other settings under database.default."
                 )
         database = {"default": {"auto_migrate": False, **given.get("database", {}).get("default", {})}}
-        return with_errors(Settings.load({**given, "database": database}), self.options.get("ERRORS"))
+        loaded = with_errors(Settings.load({**given, "database": database}), self.options.get("ERRORS"))
+        if "SETTINGS" in self.options:
+            return loaded
+        cure = "Move them to OPTIONS['SETTINGS'] in TASKS, or set that to {{}} to ignore the file."
+        return noting_unread_file(loaded, (DEFAULT_FILE, *LIKELY_FILES), cure)
 
 
 @cache

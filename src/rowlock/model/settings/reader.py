@@ -12,7 +12,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast, get_args
 
@@ -23,6 +23,7 @@ from rowlock.errors import SettingsError
 from rowlock.model.helpers.durations import format_duration, lacks_unit, parse_duration, whole_ms
 from rowlock.model.helpers.introspection import evaluate_field
 from rowlock.model.helpers.validation import check_text, did_you_mean, plain_value
+from rowlock.model.settings.small_file import read_small_file
 from rowlock.model.settings.url import Url
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -69,15 +70,23 @@ class Node(NamedTuple):
                 return f"of type {type(self.value).__name__}"
 
 
-def read(node: Node, hint: Any) -> Any:
-    """Return the value as the type `hint`. Raises `SettingsError`."""
+def read(node: Node, hint: Any, *, reads_variables: bool = True) -> Any:
+    """Return the value as the type `hint`. Raises `SettingsError`.
+
+    Without `reads_variables`, a reference to an environment variable becomes None.
+    """
+    read_part = partial(read, reads_variables=reads_variables)
     match _type_info(hint):
         case StructType():
             fields = fields_of(hint)
-            return hint(**{name: read(item, fields[name]) for name, item in _known(node, list(fields))})
+            return hint(**{name: read_part(item, fields[name]) for name, item in _known(node, list(fields))})
         case DictType():
             key, value = get_args(hint)
-            return {_read_name(node, name, key): read(node.child(name, item), value) for name, item in _items(node)}
+            return {
+                _read_name(node, name, key): read_part(node.child(name, item), value) for name, item in _items(node)
+            }
+        case _ if not reads_variables and _variable_of(node) is not None:
+            return None
         case VarTupleType():
             return _read_list(_from_environment(node), get_args(hint)[0])
         case _ if isinstance(hint, type) and issubclass(hint, Url):
@@ -154,18 +163,24 @@ def _rule(info: Type) -> str:
 
 def _from_environment(node: Node) -> Node:
     """Replace `{"env": NAME}` by the variable's value."""
+    if (name := _variable_of(node)) is None:
+        return node
+    if name not in os.environ:
+        raise SettingsError(
+            f"{node.origin}: {node.path} refers to the environment variable {name}, which is not set. Set it "
+            "before you start the program."
+        )
+    return node._replace(value=os.environ[name].strip(), variable=name)
+
+
+def _variable_of(node: Node) -> str | None:
+    """Return the name in `{"env": NAME}`, or None for any other value."""
     match node.value:
         case {"env": str()}:
             [(_, reference)] = _known(node, ["env"])
-            name = _read_variable(reference)
-            if name not in os.environ:
-                raise SettingsError(
-                    f"{node.origin}: {node.path} refers to the environment variable {name}, which is not set. Set it "
-                    "before you start the program."
-                )
-            return node._replace(value=os.environ[name].strip(), variable=name)
+            return _read_variable(reference)
         case _:
-            return node
+            return None
 
 
 def _read_name(table: Node, name: str, hint: Any) -> str:
@@ -232,7 +247,7 @@ def _is_line(text: str) -> bool:
 def read_file(path: str | Path) -> object:
     """Return the content of a settings file: TOML if its name ends with .toml, else JSON. Raises `SettingsError`."""
     try:
-        content = Path(path).read_bytes().decode("utf-8")
+        content = read_small_file(path)
     except (OSError, ValueError) as error:
         why = "it isn't UTF-8" if isinstance(error, UnicodeDecodeError) else getattr(error, "strerror", None) or error
         raise SettingsError(f"The settings file {path} can't be read: {why}.") from None
