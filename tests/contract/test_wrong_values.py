@@ -111,3 +111,12 @@ def test_an_id_without_filters_is_refused_too(shop: Shop) -> None:
                 method(id)
     with pytest.raises(NotFound, match="No batch has the id 9223372036854775808"):
         shop.t.app.batches.get(2**63)
+
+
+@only_logic
+def test_a_key_with_too_many_digits_is_refused(shop: Shop) -> None:
+    # contract: O11
+    with pytest.raises(ArgumentError, match="1024 bytes"):
+        shop.day.using(key=10**5000)
+    with pytest.raises(ArgumentError, match="key"):
+        shop.t.app.jobs.cancel(key=10**5000)
