@@ -15,7 +15,7 @@ from sqlalchemy.types import TypeDecorator
 
 EAST = "Europe/Berlin"
 WEST = "America/Los_Angeles"
-_WINTER_OFFSETS = {EAST: "+01:00", WEST: "-08:00", "UTC": "+00:00"}
+_WINTER_OFFSETS = {EAST: "+01:00", WEST: "-08:00", "UTC": "+00:00", "Etc/GMT-12": "+12:00", "Etc/GMT+11": "-11:00"}
 """For MySQL and MariaDB, which know zones by name only if somebody has loaded their tables."""
 REPEATED_HOUR = {EAST: datetime(2027, 10, 31, 1, 30, tzinfo=UTC), WEST: datetime(2027, 11, 7, 9, 30, tzinfo=UTC)}
 """Half an hour after the clocks have gone back."""

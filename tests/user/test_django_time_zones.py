@@ -1,4 +1,4 @@
-"""Queue tables and retention in a Django project whose times aren't in UTC."""
+"""Handlers, queue tables and retention in a Django project whose times aren't in UTC."""
 
 from __future__ import annotations
 
@@ -60,3 +60,50 @@ def test_djangos_zone_shifts_no_time(database: Database, driver: str, project: s
     # contract: N12, Q13
     settings, hours = SETTINGS[project]
     Site(tmp_path, database.url, driver, settings).run(PROGRAM.format(hours=hours), migrate=True)
+
+
+HANDLERS = """
+from datetime import UTC, datetime, timedelta
+import sqlalchemy as sa
+from rowlock import Context, Lease, QueueTable
+
+def hours_ahead():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT LOCALTIMESTAMP")
+        return round((cursor.fetchone()[0].replace(tzinfo=UTC) - datetime.now(UTC)) / timedelta(hours=1))
+
+seen = {"view": hours_ahead()}
+columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("until", sa.DateTime)
+mail = sa.Table("mail", sa.MetaData(), *columns)
+mail.create(app.database.engine())
+connection.cursor().execute("INSERT INTO mail (id) VALUES (1)")
+
+@app.subscribe(QueueTable(mail, id="id", lease="until", claim=Lease(60)), transactional=True, timeout=30)
+def send() -> None:
+    seen["row"] = hours_ahead()
+
+@app.job(name="book", transactional=True, max_attempts=1, timeout=30)
+def book(ctx: Context) -> None:
+    seen["job"] = hours_ahead()
+    ctx.progress(1, 2)
+
+@app.job(name="flow", max_attempts=1, timeout=30)
+def flow(ctx: Context) -> None:
+    seen["step"] = ctx.transaction("look", hours_ahead)
+
+ids = [book.enqueue().id, flow.enqueue().id]
+app.run_burst()
+assert seen == dict.fromkeys(["view", "row", "job", "step"], -8), seen
+for id in ids:
+    assert abs(app.jobs.get(id).finished_at - datetime.now(UTC)) < timedelta(minutes=10)
+"""
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L8: SQLite's sessions have no zone")
+def test_handlers_have_the_zone_of_a_view(database: Database, tmp_path: Path) -> None:
+    # contract: L8, Q13
+    on_mysql = "DB['OPTIONS']['init_command'] = \"SET time_zone = '-08:00'\""  # there, Django sets no zone
+    settings = "DB['TIME_ZONE'] = 'Etc/GMT+8'" if database.dialect == "postgresql" else on_mysql
+    site = Site(tmp_path, database.url)
+    site.configure(settings)
+    site.run(HANDLERS, migrate=True)

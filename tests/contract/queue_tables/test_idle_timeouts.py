@@ -18,13 +18,13 @@ LIMITED = {
     "mysql": {"init_command": "SET SESSION wait_timeout = 60"},
 }
 LOOK = {
-    "postgresql": "SELECT current_setting('idle_in_transaction_session_timeout') || current_setting('timezone')"
+    "postgresql": "SELECT current_setting('idle_in_transaction_session_timeout')"
     " || current_setting('tcp_keepalives_idle')",
     "mariadb": "SELECT concat(@@idle_transaction_timeout, ' ', @@idle_write_transaction_timeout, ' ', @@wait_timeout)",
     "mysql": "SELECT concat(@@wait_timeout)",
 }
-LONG = {"postgresql": "3dUTC10", "mariadb": "259200 259200 259200", "mysql": "259200"}
-LIMIT = {"postgresql": "{0}sUTC10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
+LONG = {"postgresql": "3d10", "mariadb": "259200 259200 259200", "mysql": "259200"}
+LIMIT = {"postgresql": "{0}s10", "mariadb": "{0} {0} 259200", "mysql": "{0}"}
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: SQLite has no sessions")

@@ -78,9 +78,8 @@ def start(conn: Connection, db: SqlContext, id: int, run: NextRun) -> None:
         transitions.REJOIN.apply(conn, db, [id])
     conn.execute(_DELETE_STEPS, {"id": id})
     _carry_compensations(conn, id)
-    ended = (
-        f"UPDATE rowlock_attempt SET run_ended_at = {db.dialect.now(db)} WHERE job_id = :id AND run_ended_at IS NULL"
-    )
+    now = db.dialect.callers_now(db)
+    ended = f"UPDATE rowlock_attempt SET run_ended_at = {now} WHERE job_id = :id AND run_ended_at IS NULL"
     conn.execute(text(ended), {"id": id} | db.now_params())
     spent = conn.execute(_SPENT_SIGNALS, {"id": id, "ended": run.number - 1}).scalars().all()
     for part in batched(spent, db.dialect.max_batch):

@@ -159,7 +159,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()
-        cursor.execute(f"{self.limit_silence(LONGEST_HOLD_S, local=False)}, time_zone = '+00:00'")
+        cursor.execute(self.limit_silence(LONGEST_HOLD_S, local=False))
         cursor.close()
 
     def driver_autocommits(self, raw: Any) -> bool:
