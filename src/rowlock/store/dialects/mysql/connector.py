@@ -22,6 +22,13 @@ from rowlock.store.types import DialectContext
 _LIMITED = "rowlock_limited"
 # MySQL warns if strict mode is set without the other three modes. MariaDB ignores the comment that has them.
 _STRICT = "'STRICT_TRANS_TABLES' /*!80000 ',NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO' */"
+# A server may have other defaults. A handler's session needs these, because it also claims, enqueues and settles.
+_OF_ALL_SESSIONS = (
+    "completion_type = NO_CHAIN, sql_big_selects = 1, sql_select_limit = 18446744073709551615, "
+    "sql_quote_show_create = 1"
+)
+# With `autocommit` off by default, MySQL still reports it as on, so the drivers don't turn it on.
+_OF_OWN_SESSIONS = "autocommit = 1, foreign_key_checks = 1, unique_checks = 1, sql_safe_updates = 0"
 
 
 def _wait_s(db: DialectContext) -> int:
@@ -40,12 +47,12 @@ def _each_limit(assignment: str) -> str:
 def _logs_statements(connection: Any) -> bool:
     """Return whether the session's writes go to the binary log as statements."""
     with closing(connection.cursor()) as cursor:
+        cursor.execute("SELECT @@log_bin AND @@sql_log_bin")
+        if not cursor.fetchone()[0]:
+            return False
         # MySQL has deprecated the variable. Unlike SELECT, SHOW also works without it.
         cursor.execute("SHOW SESSION VARIABLES LIKE 'binlog_format'")
-        if [value for _, value in cursor.fetchall()] != ["STATEMENT"]:
-            return False
-        cursor.execute("SELECT @@log_bin AND @@sql_log_bin")
-        return bool(cursor.fetchone()[0])
+        return [value for _, value in cursor.fetchall()] == ["STATEMENT"]
 
 
 class MySQLConnector(DialectPart, ConnectorHooks):
@@ -75,13 +82,18 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     def detect_dialect(self, connection: Any) -> str:
         cursor = connection.cursor()
-        cursor.execute(f"SELECT VERSION(), {server.CHARSET}")
-        version, charset = cursor.fetchone()
+        cursor.execute(f"SELECT VERSION(), {server.CHARSET}, @@sql_mode")
+        version, charset, mode = cursor.fetchone()
         cursor.close()
         if charset != "utf8mb4":
             raise UnsupportedDatabase(
                 f"This engine's connections use {charset}, which would corrupt some characters in payloads. Create "
                 "the engine with ?charset=utf8mb4."
+            )
+        if "EMPTY_STRING_IS_NULL" in mode:
+            raise UnsupportedDatabase(
+                "This server's sql_mode has EMPTY_STRING_IS_NULL, which breaks Rowlock's statements in your "
+                "transactions. Remove it from sql_mode."
             )
         dialect = server.dialect_of(version)
         if _logs_statements(connection):
@@ -95,7 +107,8 @@ class MySQLConnector(DialectPart, ConnectorHooks):
         cursor = connection.cursor()
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         cursor.execute(
-            f"SET SESSION time_zone = '+00:00', sql_mode = CONCAT({_STRICT}, ',NO_ENGINE_SUBSTITUTION', "
+            f"SET SESSION {_OF_ALL_SESSIONS}, {_OF_OWN_SESSIONS}, time_zone = '+00:00', "
+            f"sql_mode = CONCAT({_STRICT}, ',NO_ENGINE_SUBSTITUTION', "
             # The application's engine has already chosen its quotes by this mode.
             "IF(FIND_IN_SET('ANSI_QUOTES', @@SESSION.sql_mode), ',ANSI_QUOTES', '')), "
             f"innodb_lock_wait_timeout = {_wait_s(db)}, {_each_limit(f'{{name}} = {SILENCE_S}')}"
@@ -159,7 +172,11 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()
-        cursor.execute(self.limit_silence(LONGEST_HOLD_S, local=False))
+        cursor.execute(f"{self.limit_silence(LONGEST_HOLD_S, local=False)}, {_OF_ALL_SESSIONS}")
+        if self.driver_autocommits(getattr(connection, "driver_connection", connection)):
+            # MySQL corrects its report only when the value changes. Otherwise each handler would need a login.
+            cursor.execute("SET autocommit = 1")
+            cursor.execute("SET autocommit = 0")
         cursor.close()
 
     def driver_autocommits(self, raw: Any) -> bool:

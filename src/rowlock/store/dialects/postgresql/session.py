@@ -40,6 +40,21 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
         disable_prepared_statements(connection)  # the pooler switches sessions
 
 
+def use_utf8(connection: Any, db: DialectContext) -> None:
+    """Let an engine with another client encoding send all characters to a UTF-8 database. asyncpg always does that."""
+    raw = getattr(connection, "driver_connection", connection)
+    if db.pooler or hasattr(raw, "get_server_pid"):
+        return
+    reported = raw.info.parameter_status
+    if reported("server_encoding") != "UTF8" or reported("client_encoding") == "UTF8":
+        return
+    if hasattr(raw, "set_client_encoding"):  # psycopg2 wouldn't notice a SET
+        connection.commit()  # its method rolls back
+        raw.set_client_encoding("UTF8")
+    else:
+        returns_row(connection, "SELECT set_config('client_encoding', 'UTF8', false)")
+
+
 def disable_prepared_statements(connection: Any) -> None:
     """Stop the driver from reusing prepared statements on this connection."""
     raw = getattr(connection, "driver_connection", connection)
