@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from asgiref.sync import SyncToAsync, sync_to_async
 
 from rowlock import App
 from rowlock.errors import StartRefused
+from rowlock.model.attempts.stop import StopLevel
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim import hung_handlers
 from support.databases import Database
@@ -303,3 +305,62 @@ def test_a_call_keeps_its_lock_while_the_applications_loop_ends(stock: Stock) ->
         asyncio.run(stock.until_renewed_twice())
         stock.may_end.set()
         program.result(BOUND)
+
+
+@pytest.mark.parametrize("option", [{"lock": "stock"}, {"limit": "one"}], ids=["lock", "limit"])
+async def test_a_success_stands_although_its_call_hangs(stock: Stock, option: dict[str, Any]) -> None:
+    # contract: R3
+    @stock.jobs.job(name="load", max_attempts=2, **HANGS, **option)
+    async def load(name: str) -> None:
+        loop = asyncio.get_running_loop()
+        loop.run_in_executor(None, partial(stock.load, name, times_out=False))
+        if name == "first":
+            attempts.append(current.get())
+            loop.call_soon(time_out)
+
+    attempts: list[Any] = []
+    first, _ = load.enqueue("first"), load.enqueue("second")
+    async with stock.worker():
+        await wait_until_async(lambda: stock.steps and attempts[0].stop.level is StopLevel.HUNG)
+        await stock.assert_only_first_has_started()
+        await stock.assert_second_follows()
+        ended = await stock.ended(first)
+    assert (ended.state, ended.attempt, stock.failures) == ("succeeded", 1, [])
+
+
+@only_logic
+async def test_a_success_does_not_wait_for_the_calls_of_a_task_that_runs_on(stock: Stock) -> None:
+    # contract: R3
+    tasks: list[asyncio.Task[None]] = []
+
+    @stock.jobs.job(name="track", max_attempts=1, timeout=60, lock="stock")
+    async def track() -> None:
+        tasks.append(asyncio.create_task(asyncio.to_thread(stock.load, "first", times_out=False)))
+        await wait_until_async(lambda: stock.steps)
+
+    async with stock.worker():
+        assert (await stock.ended(track.enqueue())).state == "succeeded"
+        assert stock.steps == ["start first"]
+        stock.may_end.set()
+        await asyncio.wait(tasks)
+
+
+@only_logic
+@pytest.mark.parametrize("end", ["fails", "cancels the task"])
+async def test_a_tasks_call_keeps_the_lock_if_the_job_gives_up_on_it(stock: Stock, end: str) -> None:
+    # contract: R3
+    tasks: list[asyncio.Task[None]] = []
+
+    @stock.jobs.job(name="load", max_attempts=1, timeout=60, lock="stock")
+    async def load(name: str) -> None:
+        tasks.append(asyncio.create_task(asyncio.to_thread(stock.load, name, times_out=False)))
+        await wait_until_async(lambda: f"start {name}" in stock.steps)
+        if end == "fails":
+            raise KeyError
+        tasks[-1].cancel()
+
+    load.enqueue_many(["first", "second"])
+    async with stock.worker():
+        await wait_until_async(lambda: stock.steps)
+        await stock.assert_only_first_has_started()
+        await stock.assert_second_follows()
