@@ -15,6 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_co
 
 from rowlock import AdvisoryLock, App, Dead, Lease, QueueTable
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.sql import local_defaults
 from support.databases import Database
 from support.suites import SERVERS
 from support.zones import EAST, WEST, ZONED, ZONELESS, Unchanged, UnixTime, engine_in, process_in
@@ -94,6 +95,26 @@ def test_max_attempts_needs_the_counters_real_start(
     assert run(app_factory(), QueueTable(declared, attempt_from=start, **roles), max_attempts=2) == ["a"]
 
 
+def test_a_dataclass_does_not_hide_the_counters_start(app_factory: Callable[..., App], engine: sa.Engine) -> None:
+    # contract: Q6
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Mail(Base):
+        __tablename__ = "mail"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        body: Mapped[str] = mapped_column(sa.Text)
+        status: Mapped[str] = mapped_column(sa.String(9))
+        until: Mapped[datetime | None] = mapped_column(ZONELESS)
+        tries: Mapped[int] = mapped_column(server_default="0", init=False)
+
+    fill(engine, Mail.__table__, "a", status="waiting")
+    roles = {"attempt": "tries", "status": "status", **ROLES}
+    with pytest.raises(StartRefused, match=r"subscription '.*'tries' starts at 0.*Set attempt_from=0"):
+        run(app_factory(), QueueTable(Mail, **roles), max_attempts=3)
+    assert run(app_factory(), QueueTable(Mail, attempt_from=0, **roles), max_attempts=3) == ["a"]
+
+
 # --- order ------------------------------------------------------------------------------------------------------------
 
 
@@ -107,20 +128,26 @@ def outbox(id_type: Any, **default: Any) -> sa.Table:
 
 
 @on_sqlite
-@pytest.mark.parametrize(
-    ("id_type", "default"),
-    [(sa.Uuid, uuid.uuid4), (sa.String(36), lambda: str(uuid.uuid4())), (sa.String(36), lambda: uuid.uuid4().hex)],
-)
 @pytest.mark.parametrize("role", ["group", "partition"])
-def test_an_order_needs_more_than_random_ids(
-    app_factory: Callable[..., App], engine: sa.Engine, id_type: Any, default: Any, role: str
-) -> None:
+def test_an_order_needs_more_than_random_ids(app_factory: Callable[..., App], engine: sa.Engine, role: str) -> None:
     # contract: Q9
-    fill(engine, table := outbox(id_type, default=default), *"abcdefgh")
+    fill(engine, table := outbox(sa.Uuid, default=uuid.uuid4), *"abcdefgh")
     roles = {role: "customer", **ROLES}
     with pytest.raises(StartRefused, match=r'random UUIDs. Set priority=.*AdvisoryLock\("{customer}"\)'):
         run(app_factory(), QueueTable(table, **roles), fifo=role == "group")
     assert run(app_factory(), QueueTable(table, priority="number", **roles), fifo=role == "group") == [*"abcdefgh"]
+
+
+@on_sqlite
+@pytest.mark.parametrize("priority", [None, "number"])
+@pytest.mark.parametrize("role", ["group", "partition"])
+def test_an_order_by_the_ids_of_another_function_gets_a_warning(
+    app: App, engine: sa.Engine, role: str, priority: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: Q9
+    fill(engine, table := outbox(sa.String(36), default=lambda: str(uuid.uuid4())), "a")
+    assert run(app, QueueTable(table, priority=priority, **{role: "customer"}, **ROLES), fifo=role == "group") == ["a"]
+    assert ("random UUIDs run in a random order" in caplog.text) == (priority is None)
 
 
 @on_sqlite
@@ -201,6 +228,22 @@ def test_the_databases_local_time_runs_at_once_in_the_west(migrated_database: Da
     # contract: Q13
     column = sa.Column("run_at", ZONELESS, server_default=local_now(migrated_database.dialect))
     assert run_in_zones(migrated_database, WEST, WEST, column) == ["a"]
+
+
+@on_sqlite
+def test_a_zone_that_cannot_be_read_is_logged(
+    migrated_database: Database, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: Q13
+    def refuse(_db: object) -> None:
+        raise ConnectionError
+
+    assert run_in_zones(migrated_database, WEST, WEST, sa.Column("run_at", ZONELESS, default=datetime.now)) == ["a"]
+    assert "couldn't read the time zone" not in caplog.text
+    monkeypatch.setattr(local_defaults, "session_offsets", refuse)
+    with process_in(WEST), closing(App(migrated_database.sync_url)) as app:
+        run(app, QueueTable(mail_table(sa.Column("run_at", ZONELESS, default=datetime.now)), run_at="run_at", **ROLES))
+    assert "couldn't read the time zone of database 'default' (ConnectionError)" in caplog.text
 
 
 def test_a_delay_in_local_time_is_refused_in_the_west(migrated_database: Database) -> None:

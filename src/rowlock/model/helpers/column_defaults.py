@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
+from dataclasses import MISSING
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
@@ -22,7 +23,7 @@ def defaults_of(table_or_model: object, column: Column[Any]) -> list[Any]:
     """Return the values, functions and SQL expressions that the application writes to a column by default."""
     declared = _declared(table_or_model, column)
     # SQLAlchemy wraps a function without parameters.
-    return [inspect.unwrap(default) for default in declared if default is not None]
+    return [inspect.unwrap(default) for default in declared if default is not None and default is not MISSING]
 
 
 def naive_clocks(table_or_model: object, column: Column[Any]) -> list[NaiveClock]:

@@ -9,11 +9,10 @@ from typing import Any
 
 from sqlalchemy import ClauseElement
 
-from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.model.subscription import Subscription, option_ordered_by_id
 from rowlock.model.helpers.column_defaults import defaults_of
 
 _RANDOM_SQL = re.compile(r"\b(gen_random_uuid|uuid_generate_v4|uuid_?v4)\(", re.IGNORECASE)
-_UUID_FORMATTING = frozenset({"uuid", "str", "hex", "bytes"})
 
 
 def column_problems(subscription: Subscription[Any], live_defaults: Mapping[str, str | None]) -> Iterator[str]:
@@ -38,12 +37,8 @@ def column_problems(subscription: Subscription[Any], live_defaults: Mapping[str,
             f"column {roles['attempt'].name!r} starts at {other_start}, but attempt_from is {table.attempt_from}, so "
             f"max_attempts would be off by one. Set attempt_from={other_start} in the QueueTable."
         )
-    if "priority" in roles or not any(map(_is_random_uuid, defaults("id"))):
-        return
-    if subscription.fifo:
-        yield _random_order("fifo=True", roles["group"].name)
-    elif "partition" in roles and "run_at" not in roles:
-        yield _random_order("partition=", roles["partition"].name)
+    if (option := option_ordered_by_id(subscription)) and any(map(_is_random_uuid, defaults("id"))):
+        yield _random_order(option, roles["group" if subscription.fifo else "partition"].name)
 
 
 def _is_number(default: object, number: int) -> bool:
@@ -54,10 +49,7 @@ def _is_number(default: object, number: int) -> bool:
 def _is_random_uuid(default: object) -> bool:
     if isinstance(default, str | ClauseElement):
         return _RANDOM_SQL.search(str(default)) is not None
-    if code := getattr(default, "__code__", None):
-        # Only a function like `lambda: str(uuid4())` counts. One that uses anything else may put the time first.
-        return default is uuid.uuid4 or {*code.co_names, *code.co_freevars} - _UUID_FORMATTING == {"uuid4"}
-    return False
+    return default is uuid.uuid4  # another function may put the time first, so `startup_warnings` only warns of it
 
 
 def _random_order(option: str, column: str) -> str:
