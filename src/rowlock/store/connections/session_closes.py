@@ -1,16 +1,19 @@
-"""Tell whether an error is in flight while a session closes, and raise one after the close.
+"""Watch a session's close: see its changes before, tell whether an error is in flight, and raise one afterwards.
 
-A session's events can do neither. An async session closes in another task, which doesn't see its caller's error. And a
-listener that raised would skip the other listeners. So one session's `close` is wrapped, until its next call.
+A session's events can't do that. None comes before the changes are dropped. An async session closes in another task,
+which doesn't see its caller's error. And a listener that raised would skip the other listeners. So one session's
+methods are wrapped, only while it has something to lose. `close` includes a subclass's own cleanup, and every way to
+close leads through `_close_impl`.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Generator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from typing import Any, cast
 from weakref import ref
 
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -30,15 +33,43 @@ class Close:
 
 
 _closes: BySession[Close | None] = BySession()
+_listeners: BySession[Callable[[Session], None] | None] = BySession()
+
+
+class _Wrapper(partial[Any]):
+    """A method that this module has set on a session.
+
+    It refers to the session weakly, because a cycle would keep a dropped session's connection from its pool.
+    """
 
 
 def watch(session: Session) -> None:
-    """Make the session's next `close` visible to `current`."""
-    # The references are weak, because a cycle would keep a dropped session's connection from its pool.
+    """Make the session's next `close` visible to `current`, until `unwatch`."""
     if (proxy := async_session_of(session)) is None:
-        vars(session).setdefault("close", partial(_close, ref(session)))
+        vars(session).setdefault("close", _Wrapper(_close, ref(session)))
+        _wrap_close_impl(session)  # the caller may have taken `close` earlier, as `ExitStack.callback` does
     else:
-        vars(proxy).setdefault("close", partial(_begin_async_close, ref(proxy)))
+        vars(proxy).setdefault("close", _Wrapper(_begin_async_close, ref(proxy)))
+
+
+def unwatch(session: Session) -> None:
+    """Undo `watch`, because the session's transaction has ended."""
+    _unwrap(async_session_of(session) or session, "close")
+    if _listeners.get(session) is None:
+        _unwrap(session, "_close_impl")
+
+
+def listen(session: Session, listener: Callable[[Session], None]) -> None:
+    """Call `listener` before each close drops the session's changes, until `stop_listening`."""
+    _listeners[session] = listener
+    _wrap_close_impl(session)
+
+
+def stop_listening(session: Session) -> None:
+    """Undo `listen`."""
+    _listeners[session] = None
+    if "close" not in vars(session):
+        _unwrap(session, "_close_impl")
 
 
 def current(session: Session) -> Close | None:
@@ -46,23 +77,39 @@ def current(session: Session) -> Close | None:
     return _closes.get(session)
 
 
-def _close(reference: ref[Session]) -> None:
+def _wrap_close_impl(session: Session) -> None:
+    vars(session).setdefault("_close_impl", _Wrapper(_close_impl, ref(session)))
+
+
+def _unwrap(session: Session | AsyncSession, method: str) -> None:
+    if isinstance(vars(session).get(method), _Wrapper):
+        del vars(session)[method]
+
+
+def _close(reference: ref[Session], /, *args: Any, **kwargs: Any) -> None:
     if (session := reference()) is not None:
-        vars(session).pop("close", None)
         with _closing(session, Close(sys.exception())):
-            session.close()
+            type(session).close(session, *args, **kwargs)
 
 
-def _begin_async_close(reference: ref[AsyncSession]) -> Awaitable[None]:
+def _close_impl(reference: ref[Session], /, *args: Any, **kwargs: Any) -> None:
+    if (session := reference()) is not None:
+        is_unseen = current(session) is None and async_session_of(session) is None
+        with _closing(session, Close(sys.exception())) if is_unseen else nullcontext():
+            if (listener := _listeners.get(session)) is not None:
+                listener(session)
+            cast("Any", type(session))._close_impl(session, *args, **kwargs)  # noqa: SLF001
+
+
+def _begin_async_close(reference: ref[AsyncSession], /, *args: Any, **kwargs: Any) -> Awaitable[None]:
     """Read the exception now, before `async with` hands the coroutine to another task."""
-    return _aclose(reference(), Close(sys.exception()))
+    return _aclose(reference(), Close(sys.exception()), *args, **kwargs)
 
 
-async def _aclose(proxy: AsyncSession | None, close: Close) -> None:
+async def _aclose(proxy: AsyncSession | None, close: Close, /, *args: Any, **kwargs: Any) -> None:
     if proxy is not None:
-        vars(proxy).pop("close", None)
         with _closing(proxy.sync_session, close):
-            await proxy.close()
+            await type(proxy).close(proxy, *args, **kwargs)
 
 
 @contextmanager

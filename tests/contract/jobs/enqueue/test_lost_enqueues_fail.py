@@ -8,7 +8,7 @@ import socket
 import threading
 import weakref
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import flask
@@ -128,6 +128,61 @@ def test_a_dropped_session_needs_no_garbage_collection(app: App, ping: Any, engi
         assert reference() is None
     finally:
         gc.enable()
+
+
+@ANY_DATABASE
+def test_a_subclasses_close_gets_its_arguments_and_runs_to_its_end(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E12
+    reasons: list[str] = []
+
+    class Audited(Session):
+        def close(self, reason: str = "") -> None:
+            super().close()
+            reasons.append(reason)
+
+    enqueue_late(ping, session := Audited(engine))
+    with raises_loss():
+        session.close(reason="done")
+    assert reasons == ["done"]
+
+
+@ANY_DATABASE
+async def test_an_async_subclasses_close_gets_its_arguments(app: App, ping: Any, database: Database) -> None:
+    # contract: E12
+    class Audited(AsyncSession):
+        async def close(self, *, reason: str) -> None:
+            await super().close()
+
+    await aenqueue_late(ping, session := Audited(create_async_engine(database.async_url, poolclass=sa.NullPool)))
+    with raises_loss():
+        await session.close(reason="done")
+
+
+@ANY_DATABASE
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_a_session_has_its_own_methods_again_when_its_transaction_ends(
+    app: App, ping: Any, engine: sa.Engine, end: str
+) -> None:  # contract: E12
+    with Session(engine) as session:
+        enqueue_late(ping, session)
+        getattr(session, end)()
+        assert not {"close", "_close_impl"} & vars(session).keys()
+
+
+@ANY_DATABASE
+def test_a_close_that_was_taken_before_the_enqueue_raises(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E12
+    def program(then: Any) -> None:
+        with ExitStack() as stack:
+            stack.callback((session := Session(engine)).close)
+            enqueue_late(ping, session)
+            then(session)
+
+    with raises_loss():
+        program(lambda _: None)
+    with pytest.raises(KeyError):
+        program(lambda _: {}["missing"])
+    program(Session.commit)
 
 
 @contextmanager
