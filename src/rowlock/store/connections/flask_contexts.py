@@ -20,6 +20,8 @@ class Ending:
     """What is known about the end of one application context."""
 
     is_success: bool
+    defers_errors: bool
+    """Whether a close must not raise: in a request, whose status isn't known yet, and during the teardown."""
     response: flask.Response | None = None
     failure: Exception | None = None
     """The error to raise if the context would otherwise end with a success."""
@@ -33,7 +35,16 @@ def watch() -> Ending | None:
     """Watch the current application context, and return its ending. Return None outside of a context."""
     if not flask.has_app_context():
         return None
-    return _endings.setdefault(_context(), Ending(is_success=not flask.has_request_context()))
+    # No signal comes before the teardown functions. The last of them runs first.
+    teardowns = flask.current_app.teardown_appcontext_funcs
+    if teardowns[-1:] != [_before_teardown]:
+        teardowns.append(_before_teardown)
+    in_request = flask.has_request_context()
+    return _endings.setdefault(_context(), Ending(is_success=not in_request, defers_errors=in_request))
+
+
+def _before_teardown(_error: BaseException | None) -> None:
+    _endings.setdefault(_context(), Ending(is_success=True, defers_errors=True)).defers_errors = True
 
 
 def _context() -> object:

@@ -324,3 +324,29 @@ def test_a_flask_job_or_script_fails_at_the_end_of_its_context(site: flask.Flask
         id = late.enqueue().id
         jobs.run_burst()
         assert jobs.jobs.get(id).error_class == "rowlock.errors.TransactionMisuse"
+
+
+@ANY_DATABASE
+def test_a_flask_script_fails_at_the_close_of_its_own_session(
+    app: App, ping: Any, site: flask.Flask, engine: sa.Engine
+) -> None:  # contract: E12
+    with site.app_context(), raises_loss(), Session(engine) as session:
+        enqueue_late(ping, session)
+
+
+@ANY_DATABASE
+def test_a_flask_script_whose_teardown_closes_the_session_skips_no_teardown(
+    app: App, ping: Any, site: flask.Flask, engine: sa.Engine
+) -> None:  # contract: E12
+    ended: list[str] = []
+    site.teardown_appcontext(lambda _: ended.append("teardown"))  # the first one runs last
+    site.teardown_appcontext(lambda _: flask.g.session.close())
+
+    def script() -> None:
+        with site.app_context():
+            flask.g.session = Session(engine)
+            enqueue_late(ping, flask.g.session)
+
+    with raises_loss():
+        script()
+    assert ended == ["teardown"]
