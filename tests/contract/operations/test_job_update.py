@@ -99,7 +99,7 @@ def test_the_command(app: App, database_url: str, tmp_path: Path, capsys: Any, m
     id = send.enqueue("a").id
     with commands(capsys, tmp_path) as cli:
         update = ("jobs", "update", str(id), "updating:app")
-        assert "such as 2027" in cli(*update, "--run-at", "tomorrow").sentence
+        assert "2027-01-31T09:30Z" in cli(*update, "--run-at", "tomorrow").sentence
         assert cli(*update, "--run-at", "2090-01-31T10:00+01:00", "--priority", "0").code == 0
     assert (app.jobs.get(id).run_at, app.jobs.get(id).priority) == (LATER, 0)
 
