@@ -156,6 +156,13 @@ def test_the_error_for_a_mixed_dict_names_its_key_and_advises_a_typed_dict(annot
     job_taking(Config).prepare(1, CONFIG)
 
 
+@pytest.mark.parametrize("key", ["DE89 3704 0044 0532 0130 00", "4111111111111111", "Smith", "a.smith", "sk_4eC39Hq"])
+def test_the_error_for_a_mixed_dict_hides_a_key_that_can_be_data(key: str) -> None:  # contract: W1
+    with pytest.raises(EncodeError, match="as a TypedDict") as raised:
+        job_taking(dict).prepare(1, {key: timedelta(1), "other": 0})
+    assert key not in str(raised.value)
+
+
 @pytest.mark.parametrize(
     ("annotation", "value", "advised"),
     [

@@ -24,7 +24,8 @@ from rowlock.model.payload.size_budget import ENTRY_BYTES, ITEM_BYTES, SHORT_TEX
 from rowlock.model.payload.tags import Tagged
 
 _SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
-_FIELD_NAME = re.compile(r"[\w .-]{1,40}")
+_FIELD_NAME = re.compile(r"[a-z_][a-zA-Z_-]{0,39}\d?")
+"""A key that an error may name. Any other can be data, such as a person's name or an account's number."""
 
 
 class _NotJson(TypeMismatch):
@@ -38,7 +39,7 @@ class _NotJson(TypeMismatch):
 
     @override
     def under_entry(self, entries: Mapping[Any, Any], key: object, index: int) -> TypeMismatch:
-        """Name the key if the dict has values of several types. Its keys are then the names of fields, not data."""
+        """Name the key if the dict has values of several types, and the key looks like the name of a field."""
         types = {type(each) for each in entries.values() if each is not None}
         if len(types) > 1 and all(isinstance(each, str) for each in entries):
             self._is_in_mixed_dict = True
