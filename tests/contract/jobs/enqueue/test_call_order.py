@@ -206,3 +206,12 @@ def test_opposite_orders_dont_deadlock(report: Report, is_joined: bool) -> None:
             forwards, backwards = pool.map(request, [calls, calls[::-1]])
             assert forwards == backwards[::-1]
             assert len(set(forwards)) == len(calls)
+
+
+def test_sorted_lists_with_one_run_at_follow_each_other(report: Report) -> None:
+    write = report.write.using(run_at=FUTURE)
+    ids: list[int] = []
+    for pages in ([1, 2, 3], [4, 5, 6]):
+        ids += report.enqueue([write.using(key=f"page:{page}").prepare(page) for page in pages], is_joined=False)
+    ids.append(report.publish.using(run_at=FUTURE).enqueue(7).id)
+    assert [row.id for row in report.rows(ids)] == ids
