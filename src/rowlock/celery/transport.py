@@ -12,6 +12,7 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from rowlock import State
+from rowlock.adapters import current_or_main_schema
 from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
@@ -127,7 +128,8 @@ class Channel(virtual.Channel):
         waiting = jobs.app.jobs.list(state="pending", queue=queue, limit=_PAGE)
         candidates = {each.job for each in waiting.items} if waiting.next is None else set(jobs.app.declared_jobs)
         names = sorted(name for name in candidates if name in jobs)
-        return sum(jobs.app.jobs.cancel(state="pending", queue=queue, job=name, by="celery").count for name in names)
+        with current_or_main_schema():
+            return sum(jobs.app.jobs.cancel(state="pending", queue=queue, job=job, by="celery").count for job in names)
 
     def _queue_of(self, exchange: str, routing_key: str) -> str:
         if not exchange:

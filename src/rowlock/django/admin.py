@@ -18,6 +18,7 @@ from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import parsed_id
+from rowlock.store.connections.registry import current_or_main_schema
 
 PAGE_SIZE = 100
 
@@ -84,7 +85,8 @@ class JobAdmin(admin.ModelAdmin):
         app.load_tasks()
         try:
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
-            count = copy_context().run(change, ids=ids, by=by).count
+            with current_or_main_schema():
+                count = copy_context().run(change, ids=ids, by=by).count
         except RowlockError as error:
             messages.error(request, str(error))
             return

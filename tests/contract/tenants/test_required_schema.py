@@ -1,4 +1,4 @@
-"""With tenants, an enqueue or a signal must choose its schema (V3)."""
+"""With tenants, an enqueue, a signal or a change of jobs must choose its schema (V3)."""
 
 from __future__ import annotations
 
@@ -57,6 +57,27 @@ def test_a_call_without_a_schema_is_refused(shop: Shop, kit: TestApp, call: Call
     with pytest.raises(WrongDatabase, match=r"names none.*app.in_schema\(None\)"):
         call(shop)
     assert not kit.jobs.list().items
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda app, job_id: app.jobs.cancel(job_id),
+        lambda app, job_id: app.jobs.cancel(job="charge", key="order:7"),
+        lambda app, job_id: app.jobs.purge(ids=[job_id]),
+        lambda app, job_id: app.jobs.update(job_id, priority=1),
+        lambda app, job_id: app.steps.signal(job_id, "approval", True),
+        lambda app, job_id: app.steps.discard_signal(job_id, 1),
+    ],
+)
+def test_a_change_without_a_schema_is_refused(shop: Shop, kit: TestApp, change: Callable[[App, int], Any]) -> None:
+    with shop.app.in_schema(None):
+        id = shop.charge.using(key="order:7").enqueue(7).id
+    before = kit.jobs.get(id)
+    with pytest.raises(WrongDatabase, match=r"names none. Pass database="):
+        change(shop.app, id)
+    assert kit.jobs.get(id) == before
+    assert shop.app.jobs.cancel(id, database="default") == "cancelled"
 
 
 async def test_an_async_enqueue_without_a_schema_is_refused(shop: Shop, kit: TestApp) -> None:
