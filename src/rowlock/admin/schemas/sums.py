@@ -50,6 +50,7 @@ def sum_counts(by_schema: Mapping[str, Iterable[Count]]) -> list[Count]:
             scheduled=sum(each.scheduled for each in counts),
             retrying=sum(each.retrying for each in counts),
             waiting=sum(each.waiting for each in counts),
+            failing=sum(each.failing for each in counts),
             estimated=any(each.estimated for each in counts),
             oldest=min((each.oldest for each in counts if each.oldest), default=None),
         )

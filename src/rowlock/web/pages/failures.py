@@ -25,7 +25,7 @@ def failures(page: PageContext) -> Response:
         "failures.html",
         retrying=_groups_to_show([each for each in groups if each.state is State.PENDING]),
         ended=_groups_to_show(ended),
-        tables=[each for each in tables if each.dead or each.pending.retrying or each.unreadable],
+        tables=[each for each in tables if each.dead or each.failing or each.unreadable],
         badge=sum(each.count - each.compensated for each in ended) + sum(each.dead for each in tables),
     )
 
