@@ -16,6 +16,7 @@ from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
+from rowlock.model.admin.filter_words import AGES, filter_in_words
 from rowlock.model.helpers.introspection import evaluate_signature
 from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, parsed_job_id, pluralize
 
@@ -91,6 +92,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
                 _print_cancel_result(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
                 return
 
+            _note_ages(filter)
             can_drop_compensations = restart or verb in {"purge", "cancel"}
             if is_by_filter and can_drop_compensations and not force:
                 _note_protected(scope, partial(run, dry_run=True))
@@ -288,6 +290,13 @@ def _confirm_and_change(
         return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
     return {name: each for name, each in plans.items() if not each.count} | scope.each(change, counts)
+
+
+def _note_ages(filter: Mapping[str, Any]) -> None:
+    for name in AGES:
+        if name in filter:
+            label, words = filter_in_words(name, filter[name])
+            output.note(f"This selects only jobs that were {label.lower()} {words}.")
 
 
 def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextvars import copy_context
+from functools import wraps
 from typing import Any
 
 from django.contrib import admin, messages
@@ -18,7 +19,9 @@ from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import parsed_id
+from rowlock.store.admin.records import Page
 from rowlock.store.connections.registry import current_or_main_schema
+from rowlock.web.notices import NOT_LOGGED_IN
 
 PAGE_SIZE = 100
 
@@ -29,7 +32,15 @@ class JobAdmin(admin.ModelAdmin):
 
     def get_urls(self) -> list[Any]:
         """Replace the list's view. The standard views find no job, but code that visits all admins expects them."""
-        return [path("", non_atomic(self.admin_site.admin_view(self.changelist_view))), *super().get_urls()]
+        guarded = self.admin_site.admin_view(self.changelist_view)
+
+        @wraps(guarded)
+        def view(request: Any) -> Any:
+            if request.method == "POST" and not self.admin_site.has_permission(request):
+                messages.warning(request, NOT_LOGGED_IN)  # the admin's login page shows it
+            return guarded(request)
+
+        return [path("", non_atomic(view)), *super().get_urls()]
 
     def has_module_permission(self, request: Any) -> bool:
         """Return whether the admin's index links to the jobs."""
@@ -50,10 +61,13 @@ class JobAdmin(admin.ModelAdmin):
             return HttpResponseRedirect(request.get_full_path())
         filters = {name: value for name in ("state", "job") if (value := request.GET.get(name, "").strip())}
         after = _id(request.GET["after"]) if request.GET.get("after") else None
+        status = 200
         try:
             page = get_app().jobs.list(limit=PAGE_SIZE, after=after, **filters)
         except ArgumentError as error:
-            raise BadRequest(str(error)) from None
+            messages.error(request, str(error))
+            page = Page([], None)
+            status = 400
         context = {
             **self.admin_site.each_context(request),
             "title": "Jobs",
@@ -65,7 +79,7 @@ class JobAdmin(admin.ModelAdmin):
             "can_act": access.act,
             **(extra_context or {}),
         }
-        return TemplateResponse(request, "admin/rowlock/job/list.html", context)
+        return TemplateResponse(request, "admin/rowlock/job/list.html", context, status=status)
 
     def _apply(self, request: Any, by: str) -> None:
         app = get_app()
@@ -73,15 +87,19 @@ class JobAdmin(admin.ModelAdmin):
         actions: dict[str, tuple[Any, str, str]] = {
             "replay": (
                 app.jobs.replay,
-                "Replayed",
+                "Replayed {} of {} selected.",
                 "Only dead and blocked jobs can be replayed, if their key is free.",
             ),
-            "cancel": (app.jobs.cancel, "Cancelled", "Only pending and running jobs can be cancelled."),
+            "cancel": (
+                app.jobs.cancel,
+                "Cancelled {} of {} selected, or asked them to stop. A running job may still finish.",
+                "Only pending and running jobs can be cancelled.",
+            ),
         }
         if not ids or request.POST.get("action") not in actions:
             messages.warning(request, "Select jobs and an action first.")
             return
-        change, verb, rule = actions[request.POST["action"]]
+        change, template, rule = actions[request.POST["action"]]
         app.load_tasks()
         try:
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
@@ -90,7 +108,7 @@ class JobAdmin(admin.ModelAdmin):
         except RowlockError as error:
             messages.error(request, str(error))
             return
-        summary = f"{verb} {count} of {len(ids)} selected."
+        summary = template.format(count, len(ids))
         if count == len(ids):
             messages.success(request, summary)
         else:

@@ -18,11 +18,13 @@ from django.db import connections
 from django.db.transaction import non_atomic_requests
 from django.http import HttpResponse, UnreadablePostError
 from django.urls import NoReverseMatch, is_valid_path, reverse
+from django.utils.encoding import escape_uri_path
 from django.views.decorators.csrf import csrf_exempt
 
 from rowlock.django.application import get_app
 from rowlock.django.shared_database import request_loop
 from rowlock.model.admin.access import Access
+from rowlock.web.notices import NOT_LOGGED_IN_COOKIE, NOT_LOGGED_IN_MAX_AGE_S, NOTICE_COOKIE, page_of_form
 
 _ACCESS = "rowlock.access"
 
@@ -56,10 +58,11 @@ def non_atomic(view: Any) -> Any:
 @csrf_exempt  # the dashboard checks its own token and the origin
 def dashboard(request: Any, path: str = "") -> HttpResponse:
     """Return the dashboard's page at `path`."""
+    base = request.path.removesuffix(path).rstrip("/")
     if not request.user.is_authenticated:
         if "HX-Request" in request.headers:  # the session has expired during an automatic refresh
             return HttpResponse(status=204, headers={"HX-Refresh": "true"})
-        return redirect_to_login(request.get_full_path(), _login_url())
+        return _to_login(request, base)
     if not _is_staff(request) or (access := access_of(request.user)) is None:
         raise PermissionDenied("The dashboard needs a staff account with the permission rowlock.view_job.")
     get_app().load_tasks()
@@ -71,7 +74,7 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
         "method": request.method,
         "scheme": request.scheme,
         "path": request.path,
-        "root_path": request.path.removesuffix(path).rstrip("/"),
+        "root_path": base,
         "query_string": request.META.get("QUERY_STRING", "").encode("latin-1", "replace"),
         "headers": [(name.encode(), str(value).encode("latin-1", "replace")) for name, value in headers.items()],
         _ACCESS: access,
@@ -81,6 +84,25 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
     except (ValueError, UnreadablePostError):
         raise BadRequest("The request is incomplete, or its Content-Length isn't a number.") from None
     return async_to_sync(_call)(scope, body)
+
+
+def _to_login(request: Any, base: str) -> HttpResponse:
+    """Redirect to the login. After a form, lead back to its page, which then says that nothing was changed."""
+    if request.method != "POST":
+        return redirect_to_login(request.get_full_path(), _login_url())
+    base = escape_uri_path(base)
+    page = page_of_form(base, request.get_full_path().removeprefix(base), request.headers.get("Referer", ""))
+    response = redirect_to_login(base + page, _login_url())
+    response.set_cookie(
+        NOTICE_COOKIE,
+        NOT_LOGGED_IN_COOKIE,
+        max_age=NOT_LOGGED_IN_MAX_AGE_S,
+        path=f"{base}/",
+        secure=request.is_secure(),
+        httponly=True,
+        samesite="Lax",
+    )
+    return response
 
 
 def _is_staff(request: Any) -> bool:

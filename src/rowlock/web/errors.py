@@ -46,19 +46,26 @@ def check_request(request: Request) -> None:
         raise HTTPException(404, "This id is too large. Check the link.")
 
 
+def status_and_message(error: HTTPException | RowlockError) -> tuple[int, str]:
+    """Return the status and the message for an error that the dashboard or the API has raised on purpose."""
+    if isinstance(error, HTTPException):
+        return error.status_code, error.detail
+    if isinstance(error, SettingsError):
+        return 503, "One of the dashboard's settings is wrong. See its log for details."
+    status = 404 if isinstance(error, NotFound) else 503 if isinstance(error, DatabaseError) else 400
+    return status, f"{str(error)[:1].upper()}{str(error)[1:]}"
+
+
 def report_error(request: Request, error: Exception) -> tuple[int, str]:
     """Return the status and the message of an error page. Details that can contain secrets go only to the log."""
     match error:
-        case HTTPException():
-            return error.status_code, error.detail
         case ClientDisconnect():
             return 400, "The request is incomplete."
         case SettingsError():
             log.error("the dashboard can't respond: %s", error)
-            return 503, "One of the dashboard's settings is wrong. See its log for details."
-        case RowlockError():
-            status = 404 if isinstance(error, NotFound) else 503 if isinstance(error, DatabaseError) else 400
-            return status, f"{str(error)[:1].upper()}{str(error)[1:]}"
+            return status_and_message(error)
+        case HTTPException() | RowlockError():
+            return status_and_message(error)
         case DBAPIError():
             log.error("a query of the dashboard failed at %r: %s", request.scope["path"], describe_error(error))
             return 503, (

@@ -568,7 +568,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
     path = "/change?action=replay&state=dead&error_class=mail.Refused"
     assert "Replay 4 jobs?" in ada.text(path)
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN_JOBS", 3)
-    assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
+    assert "Replay up to 5 jobs?" in ada.text(path)  # to look at each key would take too long
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 4)
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 

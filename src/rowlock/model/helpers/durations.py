@@ -80,6 +80,15 @@ def format_duration(span: timedelta) -> str:
     return f"{int(seconds) if seconds.is_integer() else seconds:,} s"
 
 
+def spell_out(span: timedelta) -> str:
+    """Return a duration in whole words, such as "1 hour 30 minutes"."""
+    minutes, seconds = divmod(span.seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    parts = {"day": span.days, "hour": hours, "minute": minutes, "second": seconds + span.microseconds / 1e6}
+    words = [f"{number:,g} {unit}{'' if number == 1 else 's'}" for unit, number in parts.items() if number]
+    return " ".join(words) or "0 seconds"
+
+
 def humanize(span: timedelta) -> str:
     """Format a duration approximately: `3 d`, `5 h`, `12 min`, `4.2 s`, `250 ms`."""
     seconds = max(span.total_seconds(), 0)

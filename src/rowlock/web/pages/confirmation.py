@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.schemas.scope import format_names
-from rowlock.web.page import PageContext
+from rowlock.web.page import PageContext, Refusal
 
 
 def confirmed_schemas(page: PageContext) -> list[str] | None:
@@ -18,7 +17,8 @@ def confirmed_schemas(page: PageContext) -> list[str] | None:
     if not page.param("confirmed"):
         return None
     if not (names := page.params("schema")):
-        raise HTTPException(400, "Choose at least one schema.")
+        page.refusal = Refusal(400, "Choose at least one schema.")
+        return None
     return list(dict.fromkeys(names))
 
 

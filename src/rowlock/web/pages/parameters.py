@@ -6,7 +6,7 @@ from typing import cast
 
 from starlette.exceptions import HTTPException
 
-from rowlock.model.admin.job_filter import FILTERS, JobFilter
+from rowlock.model.admin.job_filter import FILTERS, JobFilter, checked_values
 from rowlock.model.helpers.validation import parsed_id
 from rowlock.web.page import PageContext
 
@@ -32,6 +32,7 @@ def job_filter(page: PageContext) -> JobFilter:
             values[name] = True
         else:
             values[name] = parse_whole_number(text) if field.type is int else text
+    checked_values(values, lambda name: FILTERS[name].label)  # the API's error would name an argument
     if "search" in values and not page.access.payloads:
         values["search_payloads"] = False
     return cast("JobFilter", values)
@@ -46,5 +47,5 @@ def parse_whole_number(text: str | None) -> int | None:
     """Parse an optional parameter as a non-negative integer. Raises HTTPException (400) if it is invalid."""
     number = None if text is None else parsed_id(text)
     if text is not None and number is None:
-        raise HTTPException(400, f"{text[:20]!r} isn't a whole number, or is too large. Check the link.")
+        raise HTTPException(400, f"{text[:20]!r} isn't a whole number, or is too large.")
     return number

@@ -22,7 +22,7 @@ from rowlock.web.pages.truncation import cut_queues
 
 def queues(page: PageContext) -> Response:
     """List the queues, or show the one with the name in the URL."""
-    name = page.raw_param("name")
+    name = None if page.refusal else page.raw_param("name")
     states = (State.PENDING, State.RUNNING, *FAILED_STATES)
     rows, _ = survey_all(page.scope, page.views.app, states, failures=False, keep=name or MAX_ROWS)
     if name:

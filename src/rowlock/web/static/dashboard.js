@@ -1,4 +1,4 @@
-// Pages work without this file. It pauses the automatic refresh during input, and adds form shortcuts.
+// Pages work without this file. It pauses the automatic refresh during input, guards clicks, and adds form shortcuts.
 "use strict";
 
 const hasSelection = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
@@ -13,6 +13,39 @@ document.addEventListener("htmx:after:request", (event) => {
   document.body.classList.toggle("stale", event.detail.ctx.response?.status !== 200);
 });
 document.addEventListener("htmx:error", () => document.body.classList.add("stale"));
+
+// A refresh can put another action under the pointer, or turn the focused button into another one. Nobody has aimed at
+// that one. So it loses the focus, and ignores clicks until the pointer has left it.
+const ACTION = "button, a.button";
+let pointer = null;
+let aimedAt = { pointer: null, focus: null };
+const underPointer = () => pointer && document.elementFromPoint(pointer.x, pointer.y)?.closest(ACTION);
+const meaningOf = (action) => {
+  if (!action?.matches(ACTION)) return null;
+  const fields = action.form?.method === "post" ? [...new FormData(action.form)].filter(([name]) => name !== "once") : [];
+  return JSON.stringify([action.href, action.value, fields]);
+};
+const forgetMoved = () => document.querySelector(".moved")?.classList.remove("moved");
+
+const trackPointer = (event) => {
+  pointer = event.pointerType === "touch" ? null : { x: event.clientX, y: event.clientY };
+  if (!event.target.closest?.(".moved")) forgetMoved();
+};
+document.addEventListener("pointermove", trackPointer);
+document.addEventListener("pointerover", trackPointer); // a page can load under a pointer that rests
+document.addEventListener("htmx:before:swap", () => {
+  const hovered = underPointer();
+  aimedAt = { pointer: hovered?.matches(".moved") ? null : meaningOf(hovered), focus: meaningOf(document.activeElement) };
+});
+document.addEventListener("htmx:after:swap", () => {
+  forgetMoved();
+  const hovered = underPointer();
+  if (meaningOf(hovered) !== aimedAt.pointer) hovered?.classList.add("moved");
+  if (aimedAt.focus && meaningOf(document.activeElement) !== aimedAt.focus) document.activeElement.blur();
+});
+document.addEventListener("click", (event) => {
+  if (event.detail && event.target.closest(".moved")) event.preventDefault(); // a key press has no detail
+});
 
 document.addEventListener("change", (event) => {
   if (event.target.name === "signal") {

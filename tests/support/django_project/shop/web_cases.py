@@ -107,6 +107,29 @@ class Permissions(TestCase):  # contract: G3, G6
                 call_command("rowlock", "jobs", "cancel", "--yes", *options, stderr=StringIO())
         assert app.jobs.get(self.id).state == "pending"
 
+    def test_a_cancel_does_not_promise_that_a_running_task_stops(self):  # contract: D2
+        self.grant("change_job")
+        response = self.client.post(LIST, {"action": "cancel", "id": self.id}, follow=True)
+        self.assertContains(response, "Cancelled 1 of 1 selected, or asked them to stop")
+
+    def test_a_wrong_filter_returns_to_its_form(self):  # contract: D2
+        self.grant("view_job")
+        response = self.client.get(LIST, {"job": "shop.typed", "state": "ded"})
+        self.assertContains(response, 'value="shop.typed"', status_code=400)
+        self.assertContains(response, "Use one of", status_code=400)
+
+    def test_an_action_without_a_login_says_that_nothing_was_changed(self):  # contract: D2
+        self.grant("change_job")
+        self.client.logout()
+        form = {"action": "cancel", "id": self.id}
+        self.assertContains(self.client.post(LIST, form, follow=True), "Nothing was changed")
+        response = self.client.post("/ops/jobs/change", form, headers={"Referer": f"http://testserver{self.page}"})
+        self.assertRedirects(response, f"/admin/login/?next={self.page}")
+        self.client.force_login(self.user)
+        self.assertContains(self.client.get(self.page), "Nothing was changed")
+        self.assertNotContains(self.client.get(self.page), "Nothing was changed")
+        assert app.jobs.get(self.id).state == "pending"
+
     def test_changing(self):
         self.grant("view_job")
         assert self.client.post(LIST, {"action": "cancel", "id": self.id}).status_code == 403
