@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from starlette.exceptions import HTTPException
 
-from rowlock import App, Dead, JobGroup
+from rowlock import App, Dead
 from rowlock.testing import TestApp
 from support.cli import commands
 from support.tenants import Shop
@@ -22,12 +22,13 @@ only_pages = pytest.mark.databases("sqlite", reason="D2: only the pages differ")
 
 
 @pytest.fixture
-def t(app_factory: Callable[..., App], jobs: JobGroup) -> Iterator[TestApp]:
-    @jobs.job(name="remind", queue="abandoned", limit=jobs.limit("partner", concurrency=5), max_attempts=1, timeout=30)
+def t(app_factory: Callable[..., App]) -> Iterator[TestApp]:
+    app = app_factory()
+
+    @app.job(name="remind", queue="abandoned", limit=app.limit("partner", concurrency=5), max_attempts=1, timeout=30)
     def remind(number: int = 0) -> Dead:
         return Dead("no address")
 
-    app = app_factory(jobs)
     with TestApp(app, allow_failures=True) as opened:
         yield opened
 
