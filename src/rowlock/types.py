@@ -1,6 +1,7 @@
 """Rowlock's return types and option types, for annotations."""
 
 from rowlock.admin.audit import Audit
+from rowlock.admin.dead_rows import RowOptions
 from rowlock.admin.filters import ActionOptions, ChangeOptions, UpdateOptions
 from rowlock.admin.jobs import StoredJobs
 from rowlock.admin.limits import LimitInfo, Limits
@@ -29,6 +30,7 @@ from rowlock.model.jobs.job_options import DeclareOptions
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.counts import Count
+from rowlock.store.admin.dead_rows import DeadRow, DeadRowPage, RowsResult
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.records import Page
@@ -52,6 +54,8 @@ __all__ = [
     "ConfiguredJob",
     "Count",
     "DatabaseStatus",
+    "DeadRow",
+    "DeadRowPage",
     "DeclareOptions",
     "EnqueueOptions",
     "ErrorCategory",
@@ -76,6 +80,8 @@ __all__ = [
     "Reason",
     "RetentionPlan",
     "RetentionView",
+    "RowOptions",
+    "RowsResult",
     "Sample",
     "ScheduleInfo",
     "ScheduleOptions",

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from rowlock.cli import batches, bulk, celery, jobs, limits, output, queues, schedules
+from rowlock.cli import batches, bulk, celery, dead_rows, jobs, limits, output, queues, schedules
 from rowlock.cli.audit import audit
 from rowlock.cli.check import check
 from rowlock.cli.demo import demo
@@ -111,7 +111,15 @@ root.add_typer(
     name="jobs",
 )
 root.add_typer(
-    _build_group("List queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
+    _build_group(
+        "List, pause or resume queues, and list, replay or purge the dead rows of queue tables.",
+        list=queues.list_,
+        pause=queues.pause,
+        resume=queues.resume,
+        dead=dead_rows.dead,
+        replay=dead_rows.replay,
+        purge=dead_rows.purge,
+    ),
     name="queues",
 )
 root.add_typer(_build_group("Take over from Celery.", move=celery.move), name="celery")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import accumulate, pairwise
 from urllib.parse import quote, unquote
 
+import msgspec
 from starlette.exceptions import HTTPException
 
 MAX_IDS = 250_000
@@ -22,24 +24,54 @@ def pack(ids: Mapping[str, list[int]]) -> str:
         for name, schema_ids in ids.items()
         if schema_ids
     )
-    return urlsafe_b64encode(zlib.compress("\n".join(lines).encode())).decode()
+    return _compress("\n".join(lines))
 
 
 def unpack(packed: str) -> dict[str, list[int]]:
     """Decode the ids of each database, in ascending order. Raises HTTPException (400) if the list is corrupt."""
-    damaged_error = HTTPException(400, "The form's list of jobs is damaged. Open the preview again.")
-    if not _URL_SAFE_BASE64.fullmatch(packed):  # the decoder would skip other characters, or warn of them
-        raise damaged_error
-    reader = zlib.decompressobj()
-    try:
-        lines = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS).splitlines()
-    except (ValueError, zlib.error):
-        raise damaged_error from None
+    lines = _decompress(packed).splitlines()
     gaps_by_schema = {name: gaps.split() for name, _, gaps in (line.partition(b" ") for line in lines)}
     are_numbers = all(gaps and all(gap.isdigit() and len(gap) < 20 for gap in gaps) for gaps in gaps_by_schema.values())
-    if not (reader.eof and are_numbers) or sum(map(len, gaps_by_schema.values())) > MAX_IDS:
-        raise damaged_error
+    if not are_numbers or sum(map(len, gaps_by_schema.values())) > MAX_IDS:
+        raise _damaged_error()
     return {unquote(name): list(accumulate(map(int, gaps))) for name, gaps in gaps_by_schema.items()}
+
+
+def pack_texts(ids: Iterable[str]) -> str:
+    """Encode the ids of a queue table's rows, which can be any text."""
+    return _compress(json.dumps(list(ids)))
+
+
+def unpack_texts(packed: str, max_ids: int) -> list[str]:
+    """Decode the result of `pack_texts`. Raises HTTPException (400) if the list is corrupt."""
+    try:
+        ids = msgspec.json.decode(_decompress(packed), type=list[str])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise _damaged_error() from None
+    if len(ids) > max_ids:
+        raise _damaged_error()
+    return ids
+
+
+def _compress(text: str) -> str:
+    return urlsafe_b64encode(zlib.compress(text.encode())).decode()
+
+
+def _decompress(packed: str) -> bytes:
+    if not _URL_SAFE_BASE64.fullmatch(packed):  # the decoder would skip other characters, or warn of them
+        raise _damaged_error()
+    reader = zlib.decompressobj()
+    try:
+        data = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS)
+    except (ValueError, zlib.error):
+        raise _damaged_error() from None
+    if not reader.eof:
+        raise _damaged_error()
+    return data
+
+
+def _damaged_error() -> HTTPException:
+    return HTTPException(400, "The form's list of ids is damaged. Open the preview again.")
 
 
 def split_ids(ids: Mapping[str, list[int]], count: int) -> tuple[dict[str, list[int]], dict[str, list[int]]]:

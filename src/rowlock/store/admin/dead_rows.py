@@ -1,0 +1,141 @@
+"""What operators see of a queue table's dead rows, and of a change to them. The feature has the statements."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+import sqlalchemy as sa
+
+from rowlock.model.helpers.validation import pluralize
+from rowlock.store.admin.audit import Action
+from rowlock.store.admin.bulk import ProgressCallback
+from rowlock.store.connections.operation import Operation
+from rowlock.store.foreign_keys import TableName
+
+
+@dataclass(frozen=True, slots=True)
+class DeadRow:
+    """A dead row of a queue table. Its error is only in the workers' logs."""
+
+    id: Any
+    """The value of the row's id column."""
+    run_at: datetime | None
+    """When its last attempt was due, in UTC. None if the table has no `run_at`."""
+    payload: str | None
+    """The handler's input as text, if it was asked for and can be read."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeadRowPage:
+    """A page of dead rows, in the order of their ids. A page without `items` is false."""
+
+    items: list[DeadRow]
+    """The rows of this page."""
+    next: Any
+    """The `after` of the next page, or None on the last one."""
+    table: str
+    """The table that has the rows: the queue table, or its dead-letter table."""
+
+    def __bool__(self) -> bool:
+        return bool(self.items)
+
+
+@dataclass(frozen=True, slots=True)
+class RowsResult:
+    """The number of dead rows that were changed, or would be in a dry run. The result is false if that is 0."""
+
+    count: int
+    """The number of changed rows."""
+    conflicts: int = 0
+    """The rows that stay, because their id is taken, or a constraint or a trigger refuses them.
+
+    A dry run finds only the taken ids.
+    """
+    held: int = 0
+    """The rows that stay, because a handler is running them, or another transaction has locked them."""
+    referenced: Mapping[str, int] = field(default_factory=dict[str, int])
+    """The rows that stay, because other rows refer to them, counted by the name of the referring table."""
+    not_dead: int = 0
+    """The given ids that belong to no dead row."""
+    ids: tuple[Any, ...] = field(default=(), compare=False, repr=False)
+    """The rows that are counted in `count`."""
+    effect: str = field(default="", compare=False, repr=False)
+    """What the change does to the rows, and in which tables, as sentences for a preview."""
+
+    def __bool__(self) -> bool:
+        return self.count > 0
+
+
+def id_text(id: object) -> str:
+    """Return a row's id as the text that selects it in a command or a form."""
+    return str(msgspec.to_builtins(id, enc_hook=str))
+
+
+def sum_row_results(results: Sequence[RowsResult]) -> RowsResult:
+    """Add up the results of the parts of a change."""
+    referenced = Counter[str]()
+    for each in results:
+        referenced.update(each.referenced)
+    return RowsResult(
+        count=sum(each.count for each in results),
+        conflicts=sum(each.conflicts for each in results),
+        held=sum(each.held for each in results),
+        referenced=dict(referenced),
+        not_dead=sum(each.not_dead for each in results),
+        ids=tuple(id_ for each in results for id_ in each.ids),
+    )
+
+
+def skip_notices(result: RowsResult) -> list[str]:
+    """Return a sentence for each reason why rows were left out."""
+    reasons = [
+        (result.conflicts, "whose id is taken, or that a constraint or a trigger refuses"),
+        (result.held, "that a handler or another transaction holds. Try again later"),
+        *((count, f"that table {table!r} still refers to") for table, count in result.referenced.items()),
+        (result.not_dead, f"that {'is' if result.not_dead == 1 else 'are'} gone or no longer dead"),
+    ]
+    return [f"Left out: {pluralize(count, 'row')} {reason}." for count, reason in reasons if count]
+
+
+class Reference(NamedTuple):
+    """A table whose rows refer to those that an operator deletes, directly or along cascades."""
+
+    table: TableName
+    keeps: Callable[[sa.Select[Any]], sa.ColumnElement[bool]] | None
+    """Takes a query for some rows, and returns the condition that such a row must stay.
+
+    None if the key's ON DELETE action may run.
+    """
+
+
+class RowSelection(NamedTuple):
+    """The dead rows that a change is about."""
+
+    ids: Sequence[object] | None
+    """Only these, as values or as text. None for all."""
+    limit: int | None
+
+
+class DeadRows(Protocol):
+    """The dead rows of one subscription."""
+
+    def page(self, *, limit: int, after: object, payloads: bool) -> Operation[DeadRowPage]:
+        """Return the rows behind the id `after`, or from the start if that is None."""
+        ...
+
+    def change(
+        self,
+        action: Action,
+        selection: RowSelection,
+        *,
+        dry_run: bool,
+        by: str | None,
+        progress: ProgressCallback | None,
+    ) -> Operation[RowsResult]:
+        """Replay or purge rows, and audit it. Run this on Rowlock's own connections."""
+        ...
