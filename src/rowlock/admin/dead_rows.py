@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from types import EllipsisType
-from typing import Any, TypedDict
+from typing import Any, TypedDict, TypeVar
 
 from rowlock.admin.filters import checked_by, checked_change_limit, refuse_none
 from rowlock.errors import ArgumentError, NotFound
 from rowlock.model.helpers.validation import check_flags, did_you_mean, short_repr
+from rowlock.store.admin import records
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import ProgressCallback
 from rowlock.store.admin.dead_rows import DeadRows, RowSelection, RowsResult
 from rowlock.store.connections.caller import Write
 from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.connections.registry import get_database
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.setup.app_view import AppView
+
+T = TypeVar("T")
 
 
 class RowOptions(TypedDict, total=False):
@@ -83,8 +87,17 @@ def change_dead_rows(
     return Write(app._binding, db, operation, detached=True, has_changed=lambda result: bool(result) and not dry_run)
 
 
+def unless_queue_table(app: AppView, db: Database, queue: object, action: Action, change: Operation[T]) -> Operation[T]:
+    """Run a change of jobs. Raises `ArgumentError` for a replay or purge of a `queue` that has only rows."""
+    if action in {Action.REPLAY, Action.PURGE} and (advice := table_queue_advice(app, db, queue, action)):
+        in_queue = records.Filter(values={"queue": queue})  # an enqueue can name any queue
+        if not (yield DbCall(lambda conn: records.list_(conn, db, filter=in_queue, limit=1, after=None))):
+            raise ArgumentError(advice)
+    return (yield from change)
+
+
 def table_queue_advice(app: AppView, db: Database, queue: object, verb: str) -> str | None:
-    """Return which call to use instead of one of `app.jobs`, if `queue` has only the rows of a queue table."""
+    """Return which call to use instead of one of `app.jobs`, if `queue` is a subscription and no job's queue."""
     has_jobs = any(job.queue == queue and job.database == db.declared_name for job in app.declared_jobs.values())
     if has_jobs or not any(each.queue == queue and each.database == db.name for each in consumed_tables(app)):
         return None

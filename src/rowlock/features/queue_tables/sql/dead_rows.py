@@ -54,9 +54,11 @@ from rowlock.store.driver_errors import server_message
 
 
 class ReadReferences(Protocol):
-    """A function that returns what a DELETE in a table meets. `is_move` means that the rows were copied first."""
+    """A function that returns what a DELETE in a table meets."""
 
-    def __call__(self, conn: Connection, table: sa.Table, *, is_move: bool) -> Sequence[Reference]: ...
+    def __call__(self, conn: Connection, table: sa.Table, *, is_move: bool) -> Sequence[Reference]:
+        """Return the references to the table. `is_move` means that its rows were copied first."""
+        ...
 
 
 class _Chunk(NamedTuple):
@@ -129,12 +131,12 @@ class TableDeadRows:
         dead = self._dead
         run_at = dead.column("run_at")
         payload = dead.column("payload")
-        statement = sa.select(dead.id.label("rl_id"), (sa.null() if run_at is None else run_at).label("rl_run_at"))
+        columns: list[Any] = [dead.id.label("rl_id"), (sa.null() if run_at is None else run_at).label("rl_run_at")]
         if payloads and payload is not None:
-            statement = statement.add_columns(table_dialect(self._db).as_stored(payload).label("rl_payload"))
+            columns.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
         elif payloads and dead.subscription._definition.takes_row:
-            statement = statement.add_columns(*(each.label(f"rl_column_{n}") for n, each in enumerate(dead.table.c)))
-        rows = candidates.read(conn, dead, statement.where(self._among(ids)).order_by(dead.id))
+            columns += [each.label(f"rl_column_{n}") for n, each in enumerate(dead.table.c)]
+        rows = candidates.read(conn, dead, sa.select(*columns).where(self._among(ids)).order_by(dead.id))
         return [DeadRow(row.rl_id, as_utc(row.rl_run_at), self._input_text(conn, row)) for row in rows]
 
     def _input_text(self, conn: Connection, row: Any) -> str | None:
@@ -147,7 +149,8 @@ class TableDeadRows:
                 value = self._dead.payload_of(conn, row)
             if isinstance(value, str | None):
                 return value
-            stored = value if isinstance(value, bytes | memoryview) else msgspec.json.encode(value, enc_hook=str)
+            is_binary = isinstance(value, bytes | memoryview)
+            stored: Any = value if is_binary else msgspec.json.encode(value, enc_hook=str)
         except Exception:  # noqa: BLE001 - a user's own column type can raise anything on a value that it can't read
             return None
         return bytes(stored).decode(errors="backslashreplace")
