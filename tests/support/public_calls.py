@@ -12,10 +12,12 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from rowlock import App, Context, Published, Signal, types
 from support import api
+from support.queue_tables import Queue
 from support.shop import Shop
 
 NAME = "probe"
@@ -75,6 +77,11 @@ class PublicCalls:
         self._waiting = job.using(delay="9d").enqueue().id
         self._succeeded = job.enqueue().id
         shop.broken.add(2)
+        self._mail = Queue(SimpleNamespace(store=self._app.databases["default"]), "lease", "status")
+
+        @self._app.subscribe(self._mail.described)
+        def send() -> None: ...
+
         self._add_spares()
 
     def parameters(self, is_wanted: Callable[[str], bool] = lambda _annotation: True) -> Iterator[Parameter]:
@@ -133,6 +140,7 @@ class PublicCalls:
             # With a taken key, the job's own INSERT can't fail before the batch's is sent.
             r"Job\.(using|a?enqueue_many)": {"key": "held"},
             r"Steps\..*|Job\.a?(signal|published)": {"id": self._waiting},
+            r"Queues\.(dead_rows|a?purge|a?replay)": {"name": "mail"},
             r"Batches\..*": {"id": self.batch.id},
             r"Limits\.a?set": {"concurrency": 2},
             r"Context\.a(step|transaction)": {"function": partial(asyncio.sleep, 0)},
@@ -142,7 +150,8 @@ class PublicCalls:
         return next((arguments for pattern, arguments in by_method.items() if re.fullmatch(pattern, label)), {})
 
     def _add_spares(self) -> None:
-        """Add what a change can use up: a schedule, and a succeeded, a dead and a scheduled job."""
+        """Add what a change can use up: a schedule, a dead row, and a succeeded, a dead and a scheduled job."""
+        self._mail.add("spare", status="dead")
         self._app.schedules.put(NAME, self._job.prepare(), "@daily")
         spare = self._shop.day.using(queue="spare")
         spare.enqueue_many([1, 2])

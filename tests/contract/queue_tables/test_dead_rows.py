@@ -12,67 +12,21 @@ from uuid import UUID
 import pytest
 import sqlalchemy as sa
 
-from rowlock import AdvisoryLock, Context, Dead, Lease, Lifecycle, QueueTable, Retention
+from rowlock import AdvisoryLock, Dead, Lease, Lifecycle, QueueTable, Retention
 from rowlock.errors import ArgumentError, DatabaseError, InvalidState, NotFound
 from rowlock.features.queue_tables.sql import dead_rows
 from rowlock.store.admin.dead_rows import id_text
 from rowlock.types import RowsResult
+from support.dead_rows import PLACES, Mail, audited
 from support.live import Live
 from support.queue_tables import WHOLE_SECONDS, Queue, SteppedWorker, claim_of
 from support.waiting import wait_until_async
 
 pytestmark = pytest.mark.sql("postgresql", "mariadb", "mysql")
-PLACES = ("table", "status", "group")
 LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 
-class Mail(Queue):
-    """A subscription whose dead rows are in one of the `PLACES`. Its handler fails for the bodies in `broken`."""
-
-    def __init__(self, live: Live, form: str, place: str, *roles: str, fifo: bool = False, **options: Any) -> None:
-        place_roles = {"table": (), "status": ("status",), "group": ("group",)}[place]
-        super().__init__(live, form, "attempt", "run_at", *place_roles, *roles, **options)
-        self.queues = live.app.queues
-        self.dead_table = self.letters() if place == "table" else self.table
-        self.name = "mail/new" if place == "group" else "mail"
-        self.waiting: dict[str, Any] = {"status": "waiting", "kind": "new"}
-        self._dead: dict[str, Any] = self.waiting | {"status": {"status": "dead"}, "group": {"kind": "failed"}}.get(
-            place, {}
-        )
-        self.broken: set[str] = set()
-        self.runs: list[tuple[str, int]] = []
-        dead_letter = {"table": {"dead_letter": self.dead_table}, "group": {"group": "new", "dead_letter": "failed"}}
-
-        @self.subscribe(max_attempts=2, fifo=fifo, **dead_letter.get(place, {}))
-        async def send(body: str, ctx: Context) -> None:
-            self.runs.append((body, ctx.attempt))
-            if body in self.broken:
-                raise ConnectionError
-
-    def add_dead(self, *bodies: str, **columns: Any) -> list[Any]:
-        return self.add(*bodies, table=self.dead_table, **self._dead | columns)
-
-    def dead(self) -> list[str | None]:
-        """Return the payloads in the list, after checking that the count agrees."""
-        rows = self.queues.dead_rows(self.name, limit=1_000, payloads=True).items
-        assert [each.dead for each in self.queues.list() if each.name == self.name] == [len(rows)]
-        return [row.payload for row in rows]
-
-    def child(self, name: str, action: str | None, *ids: int) -> sa.Table:
-        """Create a table with a row that refers to each of these dead rows."""
-        key = sa.ForeignKey(self.dead_table.c.id, ondelete=action)
-        columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("mail_id", sa.Integer, key)
-        table = self.make(sa.Table(name, self.metadata, *columns, sa.Column("created_at", sa.DateTime)))
-        for each in ids:
-            self.add(None, table=table, mail_id=each)
-        return table
-
-
 def idle() -> None: ...
-
-
-def audited(live: Live) -> list[tuple[Any, ...]]:
-    return [(each.action, each.count, each.by, each.detail) for each in reversed(live.app.audit.list().items)]
 
 
 @pytest.mark.core
@@ -238,6 +192,17 @@ def test_a_wrong_name_or_the_call_for_jobs_gets_advice(live: Live) -> None:
     assert not live.app.jobs.replay(queue="other")
 
 
+def test_jobs_in_a_queue_with_the_name_of_a_subscription_can_be_changed(live: Live) -> None:
+    # contract: Q16
+    mail = Mail(live, "lease", "status")
+    mail.add_dead("a")
+    job = live.jobs.job(name="idle", max_attempts=1, timeout=30)(idle).using(queue="mail").enqueue()
+    live.app.jobs.cancel(job.id)
+    assert not live.app.jobs.purge(queue="mail")
+    assert live.app.jobs.replay(queue="mail", state="cancelled").count == 1
+    assert mail.dead() == ["a"]
+
+
 def test_a_row_without_a_payload_column_is_shown_whole(live: Live) -> None:
     # contract: Q16
     mail = Queue(live, "advisory", "status", payload=False, extra=[sa.Column("data", sa.LargeBinary)])
@@ -375,9 +340,9 @@ def test_a_row_that_a_consumer_of_dead_letters_runs_is_left_alone(live: Live, fo
     hides_claims = form == "advisory" and not live.store.holds_by_session
     mail = Mail(live, form, place, *(["status"] if hides_claims else []))
     mail.add_dead("running", "free")
-    options = {"group": "failed"} if place == "group" else {}
+    options: Any = {"group": "failed"} if place == "group" else {}
     if place == "table":
-        roles = {role: column.name for role, column in mail.described._definition.roles.items()}
+        roles: Any = {role: column.name for role, column in mail.described._definition.roles.items()}
         mail.described = QueueTable(mail.dead_table, claim=claim_of(form, None, "failed-{id}"), **roles)
     mail.subscribe(**options)(idle)
     with SteppedWorker(mail, **options) as consumer:
