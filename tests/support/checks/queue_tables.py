@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import insert, select
+from sqlalchemy import delete, insert, select
 
 from rowlock.testing import TestApp
 
@@ -20,6 +20,19 @@ def a_torn_page_moves_to_the_dead_letter(page: Any) -> None:
         t.drain()
         with t.engine().begin() as connection:
             assert connection.execute(select(orders.c.page, orders.c.kind)).all() == [("torn", "failed")]
+
+
+def the_torn_page_is_replayed(page: Any) -> None:
+    orders = page.orders
+    with TestApp(page.shop) as t:
+        orders.metadata.create_all(t.engine())
+        with t.engine().begin() as connection:
+            connection.execute(delete(orders))
+            connection.execute(insert(orders), [{"kind": "failed", "page": text} for text in ("torn", "wet")])
+        assert page.replay_torn_pages() == 1
+        with t.engine().begin() as connection:
+            kinds = connection.execute(select(orders.c.page, orders.c.kind).order_by(orders.c.id)).all()
+        assert kinds == [("torn", "poster"), ("wet", "failed")]
 
 
 def the_ticket_is_closed(page: Any) -> None:
