@@ -17,7 +17,7 @@ from rowlock.store.admin.records import JobRecord
 
 MAX_SHOWN_CHARS = 100_000
 """The maximum length of a payload or result that a page shows."""
-STATES = (*Phase, State.RUNNING, *Ending, State.DEAD, State.BLOCKED, State.CANCELLED)
+STATES = (State.PENDING, *Phase, State.RUNNING, *Ending, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES: dict[str, str] = {
     ErrorCategory.FAILED: "failed",
     ErrorCategory.TIMED_OUT: "took too long",

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 import sqlalchemy as sa
@@ -15,8 +16,10 @@ from rowlock import App, BatchEnded, JobGroup
 from rowlock.store.admin import scan
 from rowlock.store.admin.limits import declare_limits
 from rowlock.store.workers import write_alive
+from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import JobTable
+from support.tenants import Shop
 from support.visitor import EVE, Visitor, by_name
 
 REFRESH = {"hx-request": "true"}
@@ -221,3 +224,73 @@ def test_a_limit_shows_its_per_template(app: App, ada: Visitor, table: JobTable)
     app.limit("partner", concurrency=2, per="{customer}")
     table.db.run(declare_limits, app._declared_limits.values())
     assert "partner per {customer}" in ada.text("/limits")
+
+
+def hidden_fields(page: str, form: str) -> dict[str, str]:
+    """Return what the form whose tag contains `form` sends besides its visible fields."""
+    [body] = re.findall(rf"(?s)<form[^>]*{form}.*?</form>", page)
+    return {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', body)}
+
+
+@pytest.mark.sql
+def test_a_search_keeps_the_current_filters(app: App, ada: Visitor) -> None:  # contract: D5
+    invoice = app.declared_jobs["shop.invoice"]
+    queue = 'a "<b> & c '
+    wanted = invoice.using(queue=queue, delay="1h").enqueue(4750).id
+    invoice.using(queue=queue, delay="1h").enqueue(4751)
+    due = invoice.using(queue=queue).enqueue(4750).id
+    invoice.using(delay="1h").enqueue(4750)
+    filters = {"state": "scheduled", "queue": queue}
+
+    page = ada.get(f"/jobs?{urlencode(filters)}&search=4751&after={wanted}").text
+    assert hidden_fields(page, 'id="search"') == filters
+    assert listed(ada, f"/jobs?search=4750&{urlencode(filters)}") == [wanted]
+    assert f"The job with this id: shop.invoice {due}" in ada.text(f"/jobs?search={due}&{urlencode(filters)}")
+    assert hidden_fields(ada.get("/jobs?failing=yes").text, 'id="search"') == {"failing": "yes"}
+    assert hidden_fields(ada.get("/jobs?since=30").text, 'id="search"') == {"since": "30"}  # and says why it is wrong
+    for path in ("/jobs", f"/jobs/{due}", "/charts?job=shop.invoice"):
+        assert hidden_fields(ada.get(path).text, 'id="search"') == {}
+
+
+def test_the_link_to_all_schemas_keeps_the_filters() -> None:  # contract: D5
+    with TestApp(app := Shop(["acme", "globex"]).app):
+        ada = Visitor(app.dashboard(authorize=by_name))
+        [address] = re.findall(
+            r'href="([^"]*)">Show all \d schemas', ada.get("/in/default.acme/jobs?state=dead&batch=7&search=a%26b").text
+        )
+        assert html.unescape(address) == "/jobs?state=dead&search=a%26b"
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("customer", ["search=order%3D4", "header=customer%3D4"])
+def test_one_customers_pending_jobs_are_cancelled_in_one_go(
+    app: App, ada: Visitor, table: JobTable, customer: str
+) -> None:  # contract: D2, D5
+    def enqueue(number: int) -> list[int]:
+        invoice = app.declared_jobs["shop.invoice"].using(headers={"customer": str(number)})
+        ids = [invoice.using(delay=delay).enqueue(number).id for delay in (0, "1h", "1h", 0)]
+        table.change(ids[1], attempt=1)
+        table.change(ids[3], state="dead", error_category="failed", finished_at=table.now())
+        return ids
+
+    own, others = enqueue(4), enqueue(42)
+    assert "Pending 6 Due 2 Retrying 2 Waiting Scheduled 2" in ada.text("/jobs")
+    assert "Pending 3 Due 1 Retrying 1 Waiting Scheduled 1" in ada.text(f"/jobs?{customer}")
+    [tab] = re.findall(r'id="tab-pending" href="([^"]*)"', ada.get(f"/jobs?{customer}").text)
+    assert listed(ada, html.unescape(tab)) == own[:3]
+
+    preview = ada.get(link(ada, html.unescape(tab), "Cancel all that match…")).text
+    assert "Cancel 3 jobs?" in preview
+    assert "3 jobs cancelled" in ada.text_after(ada.post("/change", **hidden_fields(preview, 'action="/change"')))
+    assert table.states(own) == ["cancelled"] * 3 + ["dead"]
+    assert table.states(others) == ["pending"] * 3 + ["dead"]
+
+
+def test_the_pending_tab_is_exact_if_it_lists_all_its_jobs(
+    app: App, ada: Visitor, slow_refresh: None, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D5
+    monkeypatch.setattr(scan, "_GROWTH", 10**9)  # there is no time to count a larger sample
+    for _ in range(5):
+        app.declared_jobs["shop.invoice"].enqueue(4750)
+    assert "Pending 5 Due 5 Retrying" in ada.text("/jobs?search=4750&state=pending")
+    assert "Pending 3+ Due 3+" in ada.text("/jobs?search=4750&state=dead")
