@@ -285,3 +285,35 @@ def test_a_wait_that_is_over_invites_nothing(shop: Shop, ada: Visitor) -> None: 
     assert "Send paid" not in ada.text(f"/jobs/{id}").partition("in advance")[0]
     assert shop.run(id, 3) == "dead"
     assert "rest timed out" in ada.text(f"/jobs/{id}")
+
+
+@pytest.mark.sql
+def test_a_workflows_batches_promise_no_callback(
+    shop: Shop, ids: dict[str, int], ada: Visitor, cli: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U18
+    monkeypatch.setattr("rowlock.cli.batches.load_app_for_id", lambda *_: shop.t.app)
+
+    @shop.job()
+    def pack() -> None: ...
+
+    @shop.job()
+    def parcel(ctx: Context) -> None:
+        ctx.children("items", [pack.prepare()])
+
+    def check(batch: int | None, parent: int, compensation: str | None, words: str) -> None:
+        assert batch is not None
+        status = shop.t.app.batches.get(batch)
+        assert (status.parent_id, status.compensation) == (parent, compensation)
+        assert f'href="/jobs/{parent}"' in ada.get(f"/batches/{batch}").text
+        for shown in (ada.text("/batches"), ada.text(f"/batches/{batch}"), cli("batches", "show", str(batch)).out):
+            assert re.search(rf"atch {batch},? {words} job {parent} \(", shown)
+            assert not re.search(r"\bthen\b|enqueue", shown)
+
+    parent = parcel.enqueue().id
+    shop.t.drain()
+    check(shop.t.steps(parent)["items"].batch_id, parent, None, "started by")
+    for saga in ("compensating", "stuck", "undone"):
+        check(shop.t.steps(ids[saga])["refund"].batch_id, ids[saga], "refund", "compensation 'refund' of")
+    batch = shop.t.steps(ids["undone"])["refund"].batch_id
+    shop.t.jobs.replay(ids["undone"], restart=True)  # which deletes its steps
+    check(batch, ids["undone"], None, "started by")

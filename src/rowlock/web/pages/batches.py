@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
 from rowlock.features.batches.problems import batch_problems
+from rowlock.features.batches.wording import purpose_of
 from rowlock.store.sql_context import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.jobs import job_rows
@@ -19,6 +20,7 @@ def batches(page: PageContext) -> Response:
     return page.render(
         "batches.html",
         problems=stuck,
+        purpose_of=purpose_of,
         batches=statuses[:PAGE_SIZE],
         next=statuses[PAGE_SIZE - 1].id if len(statuses) > PAGE_SIZE else None,
     )
@@ -29,5 +31,8 @@ def batch(page: PageContext) -> Response:
     batch_status = page.db.run(in_snapshot(batch_store.get), int(page.path["id"]))
     members = page.views.jobs.list(batch=batch_status.id, limit=PAGE_SIZE, database=page.database)
     return page.render(
-        "batch.html", batch=batch_status, rows=job_rows(page, [(page.db.name, each) for each in members.items])
+        "batch.html",
+        batch=batch_status,
+        purpose=purpose_of(batch_status),
+        rows=job_rows(page, [(page.db.name, each) for each in members.items]),
     )
