@@ -34,6 +34,8 @@ def list_by_default(context: typer.Context) -> None:
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Show each limit with its concurrency, its rate, and the number of running jobs.
 
+    A limit that an operator has changed also shows its declared values, to which `rowlock limits reset` returns.
+
     Each schema has its own limits. Schemas with the same values share a row.
 
     \b
@@ -116,11 +118,13 @@ def reset(
 
 
 def _limit_row(limit: LimitInfo) -> tuple[str, ...]:
+    from rowlock.store.admin.limits import declared_in_words
+
     return (
         limit.name,
         "" if limit.concurrency is None else str(limit.concurrency),
         "" if limit.rate is None else str(limit.rate),
         "" if limit.every is None else f"{limit.every.total_seconds():g} s",
-        "an operator" if limit.is_set else "the program",
+        f"an operator (declared: {declared_in_words(limit)})" if limit.is_set else "the program",
         str(limit.running),
     )

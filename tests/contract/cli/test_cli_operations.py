@@ -318,7 +318,7 @@ def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
         "limit 'partner' was changed, and keeps the new values until you reset it\n"
     )
     table.db.run(declare_limits, limits)  # the next deploy
-    assert shown()[1] == ["partner", "0", "an operator", "1"]
+    assert shown()[1] == ["partner", "0", "an operator (declared: concurrency 5)", "1"]
     assert cli("limits", "reset", "partner", "--json").json == {"limit": "partner", "changed": True}
     assert [limit["concurrency"] for limit in cli("limits", "list", "--json").json] == [None, 5]
     assert "did you mean partner" in cli("limits", "set", "partners", "--concurrency", "1").sentence
@@ -326,6 +326,26 @@ def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
     assert [entry["action"] for entry in cli("audit", "--json").json["items"]] == ["limit", "limit"]
     assert "partner:7" in cli("jobs", "show", str(held.id)).out
     assert cli("jobs", "show", str(waiting), "--json").json["lock_name"] == "a"
+
+
+def test_a_changed_limit_shows_its_declared_values(
+    cli: Cli, table: JobTable, app_factory: Callable[..., App]
+) -> None:  # contract: F4, D1
+    app = app_factory()
+    ada = Visitor(app.dashboard(authorize=by_name))
+    table.db.run(declare_limits, [read_limit("partner", 5, 90, "1m", None), read_limit("mail", None, 60, "1m", None)])
+    assert "declared:" not in (cli("limits").out + ada.text("/limits")).lower()
+
+    app.limits.set("partner", concurrency=2, rate=30)
+    app.limits.set("mail", concurrency=3)
+    table.db.run(declare_limits, [read_limit("partner", 8, 90, "1m", None)])  # the next deploy
+    values = [
+        (each.concurrency, each.declared_concurrency, each.rate, each.declared_rate) for each in app.limits.list()
+    ]
+    assert values == [(3, None, 60, 60), (2, 8, 30, 90)]
+    assert [each["declared_concurrency"] for each in cli("limits", "list", "--json").json] == [None, 8]
+    for shown in (cli("limits").out, ada.text("/limits")):
+        assert re.search(r"(?si)mail.*declared: any concurrency, rate 60.*declared: concurrency 8, rate 90", shown)
 
 
 def test_workers(cli: Cli, table: JobTable) -> None:  # contract: H7

@@ -615,7 +615,7 @@ def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:
     assert "Change" not in eve.text("/limits")
     said = ada.text_after(ada.post("/limits", action="set", name="partner", concurrency="2"))
     assert "Limit partner was changed." in said
-    assert "partner changed by an operator 2" in said
+    assert "partner changed by an operator Declared: concurrency 5 2" in said
     assert "partner 5" in ada.text_after(ada.post("/limits", action="reset", name="partner"))
     assert ada.post("/limits", action="set", name="partner", concurrency="-1").status_code == 400
 

@@ -49,13 +49,15 @@ SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint}
 
 
 class LimitValues(NamedTuple):
-    """The effective values of a limit."""
+    """The effective values of a limit, and those that the application declares."""
 
     concurrency: int | None
     rate: int | None
     every_ms: int | None
     is_set: bool = False
     """Whether an operator has overridden a value."""
+    declared_concurrency: int | None = None
+    declared_rate: int | None = None
 
 
 def _effective_values(row: Any) -> LimitValues:
@@ -67,6 +69,8 @@ def _effective_values(row: Any) -> LimitValues:
         row.rate if row.set_rate is None or row.rate is None else row.set_rate,
         row.every_ms,
         is_set=row.set_concurrency is not None or row.set_rate is not None,
+        declared_concurrency=row.concurrency,
+        declared_rate=row.rate,
     )
 
 

@@ -12,6 +12,7 @@ from rowlock.admin.limit_problems import limit_problems
 from rowlock.admin.schemas.sums import sum_limits
 from rowlock.model.admin.problems import MAX_WAIT, Problem
 from rowlock.store.admin.counts import MAX_ROWS
+from rowlock.store.admin.limits import declared_in_words
 from rowlock.store.admin.stalled import parked_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import database_now
@@ -28,7 +29,12 @@ def limits(page: PageContext) -> Response:
     all_limits = sum_limits(page.scope.each(lambda name: page.views.limits.list(database=name)))
     shown = cut_rows(all_limits, lambda row: (not row[0].is_set, -row[0].running))
     return page.render(
-        "limits.html", limits=shown, total=len(all_limits), per=per, problems=find_causes(page, _find_problems)
+        "limits.html",
+        limits=shown,
+        total=len(all_limits),
+        per=per,
+        problems=find_causes(page, _find_problems),
+        declared_in_words=declared_in_words,
     )
 
 
