@@ -18,7 +18,7 @@ from rowlock.errors import ArgumentError, DeclarationError, NotFound, StartRefus
 from rowlock.store import schema
 from rowlock.store.admin.explain import Reason
 from rowlock.testing import TestApp
-from rowlock.worker.claim.slots import Slots
+from rowlock.worker.claim.poll_interval import PollInterval
 from rowlock.worker.maintenance.announcer import Announcer
 from support.databases import Database
 from support.live import Live
@@ -201,7 +201,11 @@ async def test_a_job_starts_as_soon_as_the_worker_has_stored_its_new_limit(
     # contract: F3
     live = Live(app_factory, database, poll_ms=30_000)
     live.app.limit("mail", concurrency=1)
-    is_idle, announce = asyncio.Event(), Announcer.work
+    is_idle, announce, pause_after = asyncio.Event(), Announcer.work, PollInterval.after
+
+    def note_idle(self: PollInterval, polled_at: float) -> float:
+        is_idle.set()
+        return pause_after(self, polled_at)
 
     async def announce_late(self: Announcer) -> float:
         await is_idle.wait()
@@ -211,7 +215,7 @@ async def test_a_job_starts_as_soon_as_the_worker_has_stored_its_new_limit(
     async def send() -> None: ...
 
     monkeypatch.setattr(Announcer, "work", announce_late)
-    monkeypatch.setattr(Slots, "found_nothing_due", lambda *_: is_idle.set())
+    monkeypatch.setattr(PollInterval, "after", note_idle)
     job = send.enqueue()
     async with live.worker():
         assert (await live.ended(job)).state == "succeeded"
