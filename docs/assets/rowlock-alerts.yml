@@ -67,6 +67,19 @@ groups:
           summary: "Vacuum in {{ $labels.job }}'s database {{ $labels.database }} has been held back for {{ $value | humanizeDuration }}"
           description: "Dead rows pile up, and claims can get slower with every job. End the old transaction. From 10,000 dead rows, `rowlock status` names its session, standby or slot."
 
+      - alert: RowlockAttemptsFail
+        expr: >-
+          sum by (job, namespace, job_name) (increase(rowlock_failed_attempts_total[10m])) >= 10
+          unless on (job, namespace, job_name) (
+            sum by (job, namespace, job_name) (increase(rowlock_settled_total{outcome=~"succeeded|drop"}[10m]))
+            >= sum by (job, namespace, job_name) (increase(rowlock_failed_attempts_total[10m]))
+          )
+          unless on (job, namespace) ALERTS{alertname=~"RowlockDatabaseDown|RowlockWorkersFail"}
+        for: 2m
+        annotations:
+          summary: "Most attempts of {{ $labels.job }}'s {{ $labels.job_name }} fail"
+          description: "`rowlock status` names the error. For a queue table, the workers' logs have it. Fix the cause before the attempts run out."
+
       - alert: RowlockJobsFailed
         expr: max by (job, namespace, queue) (delta(rowlock_jobs{state=~"dead|blocked"}[10m])) > 0
         annotations:

@@ -155,3 +155,31 @@ tests:
           - {labels: '{alertname="RowlockJobsWait", job="shop"}', value: 1}
           - {labels: '{alertname="RowlockJobsFailed", job="shop"}', value: 1}
           - {labels: '{alertname="RowlockJobsRunTwice", job="shop"}', value: 1}
+
+  - name: Behind a backlog, one job never succeeds and another rarely, while a busier one is healthy
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_failed_attempts_total{job="shop", instance="a", job_name="charge"}', values: 0+1x40}
+      - {series: 'rowlock_failed_attempts_total{job="shop", instance="c", job_name="charge"}', values: 0+1x40}
+      - {series: 'rowlock_failed_attempts_total{job="shop", instance="a", job_name="mail"}', values: 0x40}
+      - {series: 'rowlock_settled_total{job="shop", instance="a", job_name="mail", outcome="succeeded"}', values: 0+900x40}
+      - {series: 'rowlock_failed_attempts_total{job="blog", instance="b", job_name="mail"}', values: 0+40x40}
+      - {series: 'rowlock_settled_total{job="blog", instance="b", job_name="mail", outcome="succeeded"}', values: 0+30x40}
+      - {series: 'rowlock_settled_total{job="blog", instance="b", job_name="mail", outcome="snooze"}', values: 0+90x40}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="RowlockAttemptsFail", job="shop"}', value: 1}
+          - {labels: '{alertname="RowlockAttemptsFail", job="blog"}', value: 1}
+
+  - name: One job fails often but succeeds more often, and another fails five times
+    interval: 1m
+    input_series:
+      - {series: 'rowlock_failed_attempts_total{job="shop", instance="a", job_name="charge"}', values: 0+30x40}
+      - {series: 'rowlock_settled_total{job="shop", instance="c", job_name="charge", outcome="succeeded"}', values: 0+40x40}
+      - {series: 'rowlock_failed_attempts_total{job="shop", instance="a", job_name="mail"}', values: 0x10 0+1x5 5x24}
+    promql_expr_test:
+      - expr: *ever_fired
+        eval_time: 40m
+        exp_samples: []

@@ -33,7 +33,7 @@ def metrics() -> dict[str, tuple[str, ...]]:
 def test_every_expression_uses_existing_metrics(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
     dashboard = json.loads((DOCS / "assets" / "rowlock-grafana.json").read_text())
     alerts = re.findall(r"expr: (.*?)\n +(?:for|annotations):", ALERTS.read_text(), re.DOTALL)
-    assert len(alerts) == 10
+    assert len(alerts) == 11
     for expression in [*alerts, *(target["expr"] for panel in dashboard["panels"] for target in panel["targets"])]:
         names = re.findall(r"rowlock_\w+?(?=_bucket|\W)", expression)
         labels = {"job", "namespace", "instance", "le", "alertname"}.union(*(metrics[name] for name in names))

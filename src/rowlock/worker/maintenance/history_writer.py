@@ -12,8 +12,6 @@ from rowlock.worker.monitoring.metrics import Series, Tally
 from rowlock.worker.monitoring.outage import ServiceHealth
 
 PAUSE_S = 60.0
-SUCCEEDED = ("succeeded", "drop")
-FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 _NONE = Counters()
 
 
@@ -39,8 +37,8 @@ class HistoryWriter(Service):
 
 def _counters(series: Series) -> Counters:
     return Counters(
-        succeeded=sum(series.settled[outcome] for outcome in SUCCEEDED),
-        failed=sum(series.settled[outcome] for outcome in FAILED) + series.retried_errors,
+        succeeded=series.succeeded,
+        failed=series.failed,
         runs=sum(series.seconds.counts),
         run_us=round(series.seconds.sum * 1e6),
         claims=series.claimed,

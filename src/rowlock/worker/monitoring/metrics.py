@@ -21,6 +21,8 @@ BOUNDS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0
 MAX_SERIES = 1_000
 """Max (queue, job) label pairs. Further pairs are counted together as `OTHERS`."""
 OTHERS = ("(other)", "(other)")
+SUCCEEDED = ("succeeded", "drop")
+FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 
 
 class Bucket(NamedTuple):
@@ -110,6 +112,16 @@ class Series:
         """The number of blocked jobs, by failure category."""
         self.latency = Histogram()
         self.seconds = Histogram()
+
+    @property
+    def succeeded(self) -> int:
+        """The number of attempts that succeeded."""
+        return sum(self.settled[outcome] for outcome in SUCCEEDED)
+
+    @property
+    def failed(self) -> int:
+        """The number of attempts that failed, including Celery's retries after an exception."""
+        return sum(self.settled[outcome] for outcome in FAILED) + self.retried_errors
 
     def count_enqueued(self, created: int, duplicates: int) -> None:
         """Count new jobs and duplicates."""
@@ -241,6 +253,7 @@ class Meter:
             counter("rowlock_duplicates", "Enqueues skipped because a job has the same key", lambda s: s.duplicates),
             counter("rowlock_claimed", "Attempts started", lambda s: s.claimed),
             counters("rowlock_settled", "Attempts whose outcome was saved", "outcome", lambda s: s.settled),
+            counter("rowlock_failed_attempts", "Attempts that failed", lambda s: s.failed),
             counter("rowlock_lost", "Attempts that lost their lease or lock", lambda s: s.lost),
             counter("rowlock_rescued", "Jobs taken over from workers that are gone", lambda s: s.rescued),
             counters("rowlock_blocked", "Jobs blocked", "category", lambda s: s.blocked),
