@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from rowlock.cli import output
+from rowlock.cli.causes import note_causes
 from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
@@ -49,8 +50,8 @@ _VERBS_BY_OPTION = {
     "to": {"prioritize"},
 }
 """The options that only some verbs have."""
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing. Count the jobs, and list their errors.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask for confirmation.")]
 
 
 def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]:
@@ -101,6 +102,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
             elif is_by_filter and not yes:
                 results = _confirm_and_change(scope, run, limit, verb, participle)
             else:
+                _confirm_half_done(partial(run, dry_run=True, database=database), verb, yes=yes)
                 results = _change_each_schema(scope, partial(run, dry_run=False), limit, participle)
             if is_by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
                 warn_if_unknown_job(loaded_app, filter.get("job"))
@@ -119,8 +121,8 @@ replay = _build_command(
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
     Pass an ID, or at least one filter. Each filter takes one value, and all must match. If another job holds the same
-    key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, the command asks,
-    unless --yes is given.
+    key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, or one that may
+    be half done, the command asks, unless --yes is given.
 
     Cancelled jobs are selected only by ID, or with --state cancelled. They keep a time that is still in the future.
 
@@ -282,7 +284,7 @@ def _confirm_and_change(
     if verb == "cancel":
         _note_successors(scope, {name: each.ids for name, each in plans.items()})
     if counts:
-        _confirm(scope, verb, participle, counts)
+        _confirm(scope, verb, participle, plans)
 
     def change(name: str) -> BulkResult:
         changed = run(ids=plans[name].ids, database=name, progress=_progress_reporter(participle, counts[name]))
@@ -290,6 +292,24 @@ def _confirm_and_change(
         return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
     return {name: each for name, each in plans.items() if not each.count} | scope.each(change, counts)
+
+
+def _confirm_half_done(dry_run: Callable[[], BulkResult], verb: str, *, yes: bool) -> None:
+    """Ask a person before a job that may be half done is replayed by its id. A script reads it in the result."""
+    from rowlock.store.admin import half_done
+
+    if verb == "replay" and not yes and sys.stdin.isatty() and (count := dry_run().half_done):
+        output.confirm(f"{half_done.warning(count)} Replay anyway?")
+
+
+def _note_plan(plans: Mapping[str, BulkResult]) -> None:
+    from rowlock.admin.schemas.sums import sum_results
+    from rowlock.store.admin import half_done
+
+    plan = sum_results(plans)
+    note_causes(plan.causes)
+    if plan.half_done:
+        output.note(half_done.warning(plan.half_done))
 
 
 def _note_ages(filter: Mapping[str, Any]) -> None:
@@ -318,7 +338,8 @@ def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
         output.note(f"Skipping {pluralize(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
-def _confirm(scope: Scope, verb: str, participle: str, counts: Mapping[str, int]) -> None:
+def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkResult]) -> None:
+    counts = {name: each.count for name, each in plans.items() if each.count}
     jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
         jobs += f" in {pluralize(len(counts), 'schema')}"
@@ -328,6 +349,7 @@ def _confirm(scope: Scope, verb: str, participle: str, counts: Mapping[str, int]
         )
     if scope.has_several:
         output.note(_format_schema_counts(counts))
+    _note_plan(plans)
     output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
 
 
@@ -352,6 +374,7 @@ def _print_result(
     scope: Scope, results: Mapping[str, BulkResult], participle: str, *, dry_run: bool, json: bool
 ) -> None:
     from rowlock.admin.schemas.sums import sum_results
+    from rowlock.store.admin.causes import causes_to_list
 
     result = sum_results(results)
     counts = {name: each.count for name, each in results.items() if each.count}
@@ -367,16 +390,22 @@ def _print_result(
         details += (
             f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
         )
+    if result.half_done:
+        details += f". {result.half_done:,} of them may be half done, so check what the replay repeats"
     if len(result.new_ids) == 1:
         details = f" as job {result.new_ids[0]}{details}"
     if scope.has_several and counts:
         details += f" ({_format_schema_counts(counts)})"
     schemas = {"schemas": counts} if scope.has_several else {}
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
-    rare_counts = {name: count for name, count in (("unknown", result.unknown), ("refused", result.refused)) if count}
+    rare = {name: count for name in ("unknown", "refused", "half_done") if (count := getattr(result, name))}
+    if not json:
+        note_causes(result.causes)
+    elif causes_to_list(result.causes)[0]:
+        rare["causes"] = list(map(asdict, result.causes))
     output.answer(
         f"{pluralize(result.count, 'job')} {'would be ' if dry_run else ''}{participle}{details}",
-        {"count": result.count, "conflicts": result.conflicts, **rare_counts, **new_ids, **schemas, "dry_run": dry_run},
+        {"count": result.count, "conflicts": result.conflicts, **rare, **new_ids, **schemas, "dry_run": dry_run},
         json=json,
     )
 

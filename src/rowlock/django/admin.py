@@ -19,7 +19,7 @@ from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
 from rowlock.model.attempts.settlement import State
 from rowlock.model.helpers.validation import parsed_id
-from rowlock.store.admin.records import Page
+from rowlock.store.admin.records import Page, state_with_warning
 from rowlock.store.connections.registry import current_or_main_schema
 from rowlock.web.notices import NOT_LOGGED_IN
 
@@ -72,11 +72,15 @@ class JobAdmin(admin.ModelAdmin):
             **self.admin_site.each_context(request),
             "title": "Jobs",
             "opts": self.opts,
-            "rows": [(job, django_time(job.run_at), django_time(job.finished_at)) for job in page.items],
+            "rows": [
+                (job, state_with_warning(job), django_time(job.run_at), django_time(job.finished_at))
+                for job in page.items
+            ],
             "next": page.next,
             "filters": filters,
             "states": [state.value for state in State],
             "can_act": access.act,
+            "shows_messages": access.payloads,
             **(extra_context or {}),
         }
         return TemplateResponse(request, "admin/rowlock/job/list.html", context, status=status)
@@ -104,12 +108,14 @@ class JobAdmin(admin.ModelAdmin):
         try:
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
             with current_or_main_schema():
-                count = copy_context().run(change, ids=ids, by=by).count
+                result = copy_context().run(change, ids=ids, by=by)
         except RowlockError as error:
             messages.error(request, str(error))
             return
-        summary = template.format(count, len(ids))
-        if count == len(ids):
+        summary = template.format(result.count, len(ids))
+        if result.half_done:
+            messages.warning(request, f"{result.half_done} of the replayed jobs may be half done, and repeat work.")
+        if result.count == len(ids):
             messages.success(request, summary)
         else:
             messages.warning(request, f"{summary} {rule}")

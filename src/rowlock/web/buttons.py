@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rowlock.features.steps.outstanding_compensations import COMPENSATION_JOBS
-from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.store.admin.cancel import CANCELS
+from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.jobs import transitions
 
@@ -28,6 +31,17 @@ def actions_for_state(state: State) -> list[str]:
 def allowed_actions(actions: list[str], *records: JobRecord) -> list[str]:
     """Return those of the actions that apply to at least one of the jobs."""
     return [each for each in actions if any(transitions.choose(job, *_TRANSITIONS[each]) for job in records)]
+
+
+def group_actions(group: FailureSummary) -> list[str]:
+    """Return the actions that apply to at least one job of a failure group. Their previews leave out the others."""
+    awaits_deploy = group.category in {ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH}
+    actions = ["replay_runnable" if awaits_deploy else "replay", "compensate", "purge"]
+    if group.state is State.PENDING:
+        actions = ["run_now", "cancel"]
+    # A transition depends only on these two fields.
+    kinds = (replace(group.latest, state=group.state, compensation=phase) for phase in group.compensations)
+    return allowed_actions(actions, *kinds)
 
 
 def action_condition(action: str) -> str:

@@ -32,7 +32,7 @@ def visible_attempt(access: Access, attempt: FailedAttempt) -> FailedAttempt:
 
 def visible_failure(access: Access, failure: SharedFailure) -> SharedFailure:
     """Return the failure group as this reader may see it."""
-    return replace(failure, latest=visible_record(access, failure.latest))
+    return replace(failure, latest=visible_record(access, failure.latest), compared_error=None)
 
 
 def visible_explanation(access: Access, explanation: Explanation) -> Explanation:

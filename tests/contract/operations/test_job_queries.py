@@ -121,6 +121,7 @@ async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: 
     assert record == app.jobs.get(lease.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names = set(type(record).__slots__)
     more = {"error_location", "waits_for", "progress", "result_expires_at", "timeout", "cancel_at"}
+    more |= {"may_be_half_done", "worker_gone"}
     hidden = {"payload", "token", "handed_back", "wait_key", "ordered", "hold", "suspicion", "checkpoint_at", "nonce"}
     renamed = {"claimed_by": "worker", "error_category": "category"}
     columns = {renamed.get(name, name): value for name, value in row._asdict().items()}

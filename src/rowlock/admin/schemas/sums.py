@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from operator import attrgetter
 from typing import TypeVar
 
 from rowlock.admin.queues import QueueInfo
 from rowlock.store.admin.bulk import BulkResult
+from rowlock.store.admin.causes import sum_causes
 from rowlock.store.admin.counts import Count, FailureGroup
 from rowlock.store.admin.failures import FailureSummary
 from rowlock.store.admin.limits import LimitInfo
@@ -25,7 +26,7 @@ FAILURE_KEY = attrgetter("job", "state", "category", "error_class")
 class SharedFailure(FailureSummary):
     """A failure group of one or more schemas."""
 
-    schemas: tuple[str, ...]
+    schemas: tuple[str, ...] = field(kw_only=True)
     """The database names of these schemas. `latest` is in the first."""
 
 
@@ -95,8 +96,28 @@ def shared_failures(
         cause = FAILURE_KEY(newest)
         schemas = tuple(name for name, _ in group)
         compensated = sum(each.compensated for _, each in group)
-        sums.append(SharedFailure(*cause, count, first, newest.last, record, compensated, schemas))
+        sums.append(
+            SharedFailure(
+                *cause,
+                count,
+                first,
+                newest.last,
+                record,
+                compensated,
+                half_done=sum(each.half_done for _, each in group),
+                errors_differ=_errors_differ([each for _, each in group]),
+                compensations=frozenset(phase for _, each in group for phase in each.compensations),
+                schemas=schemas,
+            )
+        )
     return sorted(sums, key=_failed_at, reverse=True)
+
+
+def _errors_differ(parts: Sequence[FailureSummary | FailureGroup]) -> bool | None:
+    answers = {each.errors_differ for each in parts}
+    if True in answers or len({each.compared_error for each in parts} - {None}) > 1:
+        return True
+    return None if None in answers else False
 
 
 def _failed_at(failure: FailureSummary) -> datetime:
@@ -122,6 +143,8 @@ def sum_results(by_schema: Mapping[str, BulkResult]) -> BulkResult:
         sum(each.conflicts for each in results),
         sum(each.unknown for each in results),
         refused=sum(each.refused for each in results),
+        half_done=sum(each.half_done for each in results),
+        causes=sum_causes(cause for each in results for cause in each.causes),
     )
 
 

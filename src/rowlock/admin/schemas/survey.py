@@ -1,4 +1,4 @@
-"""The queues and failure groups of many schemas, with one statement for each."""
+"""The queues and failure groups of many schemas, with one statement for each that has no failures."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from rowlock.admin.schemas.sums import (
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin import failures as failure_store
 from rowlock.store.admin.counts import MAX_ROWS, FailureGroup, survey_jobs
+from rowlock.store.admin.group_facts import with_facts
 from rowlock.store.admin.records import get_many
 from rowlock.store.connections.database import Database
 from rowlock.store.sql_context import in_snapshot
@@ -49,7 +50,7 @@ def survey_all(
     def read(conn: Connection, db: Database) -> tuple[list[QueueInfo], list[FailureGroup]]:
         schema_survey = survey_jobs(conn, db, counted, failure_store.FAILURE_STATES if failures else (), keep=keep)
         queues = queues_from_survey(db, app, schema_survey)
-        return queues + table_queues(conn, db, app, tuple(State)), schema_survey.failures
+        return queues + table_queues(conn, db, app, tuple(State)), with_facts(conn, db, schema_survey.failures)
 
     by_schema = scope.read(read)
     groups = group_across_schemas({name: schema_groups for name, (_, schema_groups) in by_schema.items()}, FAILURE_KEY)

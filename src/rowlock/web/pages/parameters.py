@@ -18,7 +18,9 @@ def job_filter(page: PageContext) -> JobFilter:
     """Return the job filter that the request specifies. It matches only fields that the user may see."""
     values: dict[str, object] = {}
     for name, field in FILTERS.items():
-        keeps_spaces = field.type is str and (field.column is not None or name in {"step", "header"})
+        keeps_spaces = field.type is str and (
+            field.column is not None or name in {"step", "header", "message", "location"}
+        )
         text = page.raw_param(name) if keeps_spaces else page.param(name)
         if text is None:
             continue

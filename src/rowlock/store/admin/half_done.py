@@ -1,0 +1,118 @@
+"""Find the jobs whose replay may repeat a part of their work.
+
+Such a job was interrupted itself, or its replay also replays an interrupted child, at any depth.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import HandlerKilled
+from rowlock.model.attempts.settlement import ErrorCategory
+from rowlock.model.helpers.batched import batched
+from rowlock.model.helpers.validation import pluralize
+from rowlock.model.messages.error_text import class_path
+from rowlock.store.dialects.base import fetch
+from rowlock.store.failed_attempts import LOST
+from rowlock.store.sql_context import SqlContext
+from rowlock.store.types import uncached
+
+_CHUNK = 1_000
+_KILLED = class_path(HandlerKilled)
+
+
+def _is_unresolved(job: str) -> str:
+    return f"{job}.state IN ('dead', 'blocked', 'cancelled') AND coalesce({job}.compensation, '') <> 'done'"
+
+
+def was_interrupted(job: str) -> str:
+    """Return the SQL condition that the job with this table name or alias was cut off in its work.
+
+    Either it must not start twice, and a shutdown, an outage or a crash has ended it. Or it was cancelled during an
+    attempt, or after its only attempt had begun.
+    """
+    was_hit = f"({job}.error_category = '{ErrorCategory.ATTEMPTS_EXHAUSTED}' OR {job}.error_class = '{_KILLED}')"
+    # A Celery task that must not start twice is given up before it has used its `SPARE_ATTEMPTS`.
+    must_start_once = f"({job}.max_attempts = 1 OR {job}.attempt < {job}.max_attempts)"
+    last_outcome = f"(SELECT a.outcome FROM rowlock_attempt a WHERE a.job_id = {job}.id ORDER BY a.id DESC LIMIT 1)"
+    had_begun = f"{job}.attempt > 0 AND ({job}.max_attempts = 1 OR {last_outcome} IN ('cancelled', '{LOST}'))"
+    return (
+        f"({_is_unresolved(job)} AND (({job}.state = 'dead' AND {was_hit} AND {must_start_once})"
+        f" OR ({job}.state = 'cancelled' AND {had_begun})))"
+    )
+
+
+_HAS_CHILDREN = "s.batch_id IS NOT NULL AND s.status IN ('waiting', 'again', 'failed')"
+"""The condition that a replay, at least one with `force`, replays the failed children or compensation of step `s`."""
+_FAMILIES = f"""
+rowlock_step s JOIN rowlock_job parent ON parent.id = s.job_id JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
+  JOIN rowlock_job child ON child.id = m.job_id
+ WHERE {_HAS_CHILDREN} AND {_is_unresolved("parent")} AND {_is_unresolved("child")}"""
+
+
+def warning(count: int) -> str:
+    """Return the sentence for a number of such jobs."""
+    return f"{pluralize(count, 'job')} may be half done, so check what a replay would repeat."
+
+
+def is_interrupted(conn: Connection, db: SqlContext, id: int) -> bool:
+    """Return whether this job was interrupted itself, and not only a child of it."""
+    return bool(fetch(conn, uncached(_interrupted_jobs(db, [id]))))
+
+
+def _interrupted_jobs(db: SqlContext, ids: Sequence[int]) -> str:
+    jobs = db.dialect.select_jobs("id, state, compensation, error_category, error_class, attempt, max_attempts", ids)
+    return f"SELECT id, 0 FROM ({jobs}) AS own WHERE {was_interrupted('own')}"
+
+
+def among(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
+    """Return those of these jobs that may be half done."""
+    half_done: set[int] = set()
+    parents: dict[int, set[int]] = {}
+    level = set(ids)
+    seen = set(ids)  # with keys, a child can be its own ancestor
+    while level:
+        for id, child in _look_down(conn, db, level):
+            if child:
+                parents.setdefault(child, set()).add(id)
+            else:
+                half_done.add(id)
+        level = parents.keys() - seen
+        seen |= level
+    level = half_done
+    while level := {parent for id in level for parent in parents.get(id, ())} - half_done:
+        half_done |= level
+    return half_done.intersection(ids)
+
+
+def _look_down(conn: Connection, db: SqlContext, ids: Collection[int]) -> Iterable[Any]:
+    """Yield `(id, 0)` if a job or its child was interrupted, and `(id, child)` for a child with failed children."""
+    is_parent = f"EXISTS (SELECT 1 FROM rowlock_step s WHERE s.job_id = child.id AND {_HAS_CHILDREN})"
+    for part in batched(sorted(ids), _CHUNK):
+        these = db.dialect.in_ids(part)
+        statement = f"""
+{_interrupted_jobs(db, part)}
+UNION
+SELECT s.job_id, CASE WHEN {was_interrupted("child")} THEN 0 ELSE child.id END FROM {_FAMILIES}
+   AND s.job_id {these} AND ({was_interrupted("child")} OR {is_parent})"""
+        yield from fetch(conn, uncached(statement))
+
+
+def ancestors(conn: Connection, db: SqlContext) -> list[Any]:
+    """Return all jobs that may be half done only because of a child, with their state, name and error.
+
+    This starts at the interrupted jobs, because they are few, and failed parents can be many.
+    """
+    columns = "parent.id, parent.state, parent.job, parent.error_category, parent.error_class"
+    not_itself = f"CASE WHEN {was_interrupted('parent')} THEN 1 ELSE 0 END = 0"
+    found: dict[int, Any] = {}
+    conditions = [was_interrupted("child")]
+    while conditions:
+        statement = f"SELECT DISTINCT {columns} FROM {_FAMILIES} AND {not_itself} AND {conditions.pop()}"
+        new = {row.id: row for row in fetch(conn, uncached(statement)) if row.id not in found}
+        found |= new
+        conditions += [f"m.job_id {db.dialect.in_ids(part)}" for part in batched(sorted(new), _CHUNK)]
+    return list(found.values())
