@@ -42,7 +42,7 @@ class Mail(Queue):
     def dead(self) -> list[str | None]:
         """Return the payloads in the list, after checking that the count agrees."""
         rows = self.queues.dead_rows(self.name, limit=1_000, payloads=True).items
-        assert [each.dead for each in self.queues.list() if each.name == self.name] == [len(rows)]
+        assert [each.dead for each in self.queues.list() if each.table and each.name == self.name] == [len(rows)]
         return [row.payload for row in rows]
 
     def child(self, name: str, action: str | None, *ids: int) -> sa.Table:
