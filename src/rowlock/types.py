@@ -18,6 +18,7 @@ from rowlock.features.retention.reports import RetentionPlan, SweepReport, Table
 from rowlock.features.schedules.inspection import ScheduleInfo, ScheduleState
 from rowlock.features.schedules.operations import Schedules
 from rowlock.features.schedules.schedule import ScheduleOptions
+from rowlock.features.steps.answers import SentSignal
 from rowlock.features.steps.inspection import JobSteps, SignalInfo, StepInfo
 from rowlock.features.steps.operations import Steps
 from rowlock.model.admin.job_filter import JobFilter
@@ -87,6 +88,7 @@ __all__ = [
     "ScheduleOptions",
     "ScheduleState",
     "Schedules",
+    "SentSignal",
     "SignalInfo",
     "Status",
     "StepInfo",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ import pytest
 
 from rowlock import Access, App, Context, Dead, SafeError, Signal
 from rowlock.testing import TestApp
-from support.browser import browser, served
+from support.browser import served
 from support.tenants import Shop
 from support.waiting import wait_until
 
@@ -29,15 +28,6 @@ def shop(tmp_path: Path) -> Iterator[App]:
     app.migrate()
     yield app
     app.close()
-
-
-@pytest.fixture
-def chromium() -> Iterator[Any]:
-    try:
-        with browser() as opened:
-            yield opened
-    except LookupError as missing:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
 
 
 def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None:  # contract: D1, D2, D3, D4, Z3

@@ -12,6 +12,7 @@ import pytest
 from starlette.exceptions import HTTPException
 
 from rowlock import App, Dead
+from rowlock.store.admin.limits import declare_limits
 from rowlock.testing import TestApp
 from support.cli import commands
 from support.tenants import Shop
@@ -22,14 +23,14 @@ only_pages = pytest.mark.databases("sqlite", reason="D2: only the pages differ")
 
 
 @pytest.fixture
-def t(app_factory: Callable[..., App]) -> Iterator[TestApp]:
+def t(app_factory: Callable[..., App], database_url: str) -> Iterator[TestApp]:
     app = app_factory()
 
-    @app.job(name="remind", queue="abandoned", limit=app.limit("partner", concurrency=5), max_attempts=1, timeout=30)
+    @app.job(name="remind", queue="abandoned", max_attempts=1, timeout=30)
     def remind(number: int = 0) -> Dead:
         return Dead("no address")
 
-    with TestApp(app, allow_failures=True) as opened:
+    with TestApp(app, engine=database_url, allow_failures=True) as opened:
         yield opened
 
 
@@ -78,14 +79,18 @@ def test_other_forms_return_with_what_was_typed(t: TestApp, ada: Visitor, remind
     error, fields = refusal_of(ada.get(f"/change?action=prioritize&id={id}&to=40000"))
     assert ("32" in error, fields) == (True, {"to": "40000"})
 
-    error, fields = refusal_of(ada.post("/limits", name="partner", action="set", concurrency="99999999999"))
-    assert ("concurrency" in error.lower(), fields) == (True, {"concurrency": "99999999999"})
-
     assert refusal_of(ada.get(f"/queues?name={'q' * 300}"))[1] == {"name": "q" * 300}
 
     response = ada.get("/change?action=purge&state=dead&chosen=yes")
     assert "No jobs are selected" in refusal_of(response)[0]
     assert 'id="chosen"' in response.text
+
+
+@only_pages
+def test_a_wrong_limit_returns_to_its_form(t: TestApp, ada: Visitor) -> None:  # contract: D2
+    t.app.databases["default"].run(declare_limits, [t.app.limit("partner", concurrency=5)])
+    error, fields = refusal_of(ada.post("/limits", name="partner", action="set", concurrency="99999999999"))
+    assert ("concurrency" in error.lower(), fields) == (True, {"concurrency": "99999999999"})
 
 
 def test_a_confirmation_without_schemas_is_shown_again() -> None:  # contract: D2

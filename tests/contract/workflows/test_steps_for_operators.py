@@ -107,11 +107,12 @@ def test_the_page_of_a_job_shows_its_state_and_sends_a_signal(
 
         assert "Send signal" not in eve.text(path)
         assert eve.post(path, signal="review", value="0").status_code == 403
-        assert ada.post(path, signal="review", value="none").status_code == 400
-        assert "was sent" in ada.text_after(ada.post(path, signal="review", value="0", once="form 1"))
-        assert ada.post(path, signal="review", value="0", once="form 1").status_code == 409
+        form = {"signal": "review", "wait": re.findall('name="wait" value="(.*?)"', ada.get(path).text)[0]}
+        assert ada.post(path, value="none", **form).status_code == 400
+        assert "was sent" in ada.text_after(ada.post(path, value="0", once="form 1", **form))
+        assert ada.post(path, value="0", once="form 1", **form).status_code == 409
         assert [(each.by, each.detail) for each in app.audit.list(action="signal").items] == [
-            ("ada", {"id": id, "name": "review"})
+            ("ada", {"id": id, "name": "review", "step": "reviewed"})
         ]
         t.drain()
         assert "Run now" in ada.text(path)
@@ -300,12 +301,12 @@ def test_the_page_of_a_waiting_job_has_bars_and_explains_its_forms(
         bars = [tuple(map(float, each)) for each in re.findall(r'<rect x="([0-9.]+)%" width="([0-9.]+)%"', page)]
         assert bars == [(0, 25), (25, 0.8), (25, 75)]
         assert 'Type: {"ok": bool, "reason": "too dear" | None}' in ada.text(path)
-        assert all(each in page for each in ('data-type="{"type": str, …}"', ">Send ping</button>"))
+        assert all(each in page for each in ('<code>{"type": str, …}</code>', ">Send ping</button>"))
 
         refused = ada.post(path, signal="hook", value='{"type": 7}', once="form 1")
         page = html.unescape(refused.text)
         assert (refused.status_code, app.audit.list(action="signal").items) == (400, [])
-        for words in ("Webhook.type", 'name="value" value="{"type": 7}"', '…}" selected>hook'):
+        for words in ("Webhook.type", 'name="value" value="{"type": 7}"', 'id="all-signals" hx-morph-skip open'):
             assert words in page
         assert "form 1" not in page  # or the corrected form would be ignored
 

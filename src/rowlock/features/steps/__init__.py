@@ -26,7 +26,8 @@ In the handler's task or thread, below `attempt/`, each question has one owner:
 
 On the worker's loop, `waker.py` makes waiting jobs due, and `compensator.py` runs the compensations of sagas.
 `writes.py` makes an enqueue or a signal between steps once. `notes.py` has the rows that are no steps.
-`operations.py` and `inspection.py` serve callers and operators. `rows.py` says what the rows hold.
+`operations.py` and `inspection.py` serve callers and operators. `answers.py` finds the wait that a signal answers.
+`rows.py` says what the rows hold.
 
 These must stay true:
 

@@ -2,7 +2,8 @@
 "use strict";
 
 const hasSelection = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
-const isEditing = () => document.activeElement?.closest("#filters, #signal") !== null || document.querySelector("#signal [name=value]")?.value;
+const hasTypedSignal = () => [...document.querySelectorAll('form.signal [name="value"]')].some((field) => field.value);
+const isEditing = () => document.activeElement?.closest("#filters, form.signal") || hasTypedSignal();
 
 // A page refreshes only while somebody sees it, and never while they choose records or type a filter or a signal.
 document.addEventListener("htmx:before:request", (event) => {
@@ -48,9 +49,7 @@ document.addEventListener("click", (event) => {
 });
 
 document.addEventListener("change", (event) => {
-  if (event.target.name === "signal") {
-    document.querySelector("#signal-type").textContent = event.target.selectedOptions[0].dataset.type;
-  } else if (event.target.id === "all") {
+  if (event.target.id === "all") {
     for (const each of document.querySelectorAll('#chosen input[name="id"]')) each.checked = event.target.checked;
   }
 });
