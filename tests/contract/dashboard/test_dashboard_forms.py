@@ -12,6 +12,7 @@ import pytest
 from starlette.exceptions import HTTPException
 
 from rowlock import App, Dead
+from rowlock.model.jobs.limits import read_limit
 from rowlock.store.admin.limits import declare_limits
 from rowlock.testing import TestApp
 from support.cli import commands
@@ -88,7 +89,7 @@ def test_other_forms_return_with_what_was_typed(t: TestApp, ada: Visitor, remind
 
 @only_pages
 def test_a_wrong_limit_returns_to_its_form(t: TestApp, ada: Visitor) -> None:  # contract: D2
-    t.app.databases["default"].run(declare_limits, [t.app.limit("partner", concurrency=5)])
+    t.app.databases["default"].run(declare_limits, [read_limit("partner", 5, None, None, None)])
     error, fields = refusal_of(ada.post("/limits", name="partner", action="set", concurrency="99999999999"))
     assert ("concurrency" in error.lower(), fields) == (True, {"concurrency": "99999999999"})
 
