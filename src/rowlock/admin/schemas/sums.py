@@ -128,7 +128,7 @@ def sum_limits(by_schema: Mapping[str, Iterable[LimitInfo]]) -> list[tuple[Limit
     """Return each limit with its schemas. A limit whose values differ between schemas is listed once for each value."""
     sums = [
         (replace(group[0][1], running=sum(each.running for _, each in group)), [name for name, _ in group])
-        for group in group_across_schemas(by_schema, attrgetter("name", "concurrency", "rate", "every", "is_set"))
+        for group in group_across_schemas(by_schema, lambda limit: replace(limit, running=0))
     ]
     return sorted(sums, key=lambda pair: pair[0].name)
 
