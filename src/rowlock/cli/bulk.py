@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
@@ -13,13 +13,14 @@ import typer
 from rowlock.cli import output
 from rowlock.cli.causes import note_causes
 from rowlock.cli.error_exit import CommandError, exit_on_error
+from rowlock.cli.job_ids import change_each, parse_ids_and_app
 from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
 from rowlock.model.admin.filter_words import AGES, filter_in_words
 from rowlock.model.helpers.introspection import evaluate_signature
-from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, parsed_job_id, pluralize
+from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
 
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
 PROGRESS_EVERY_JOBS = 2_000
 """The number of changed jobs between two progress lines."""
 
-OptionalId = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
+_IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
+Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", help=_IDS_HELP, show_default=False)]
 MaxOption = Annotated[
     int | None,
     typer.Option("--limit", min=1, max=MAX_ID, help="Change at most this many jobs, oldest first.", show_default=False),
@@ -60,7 +62,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
     @exit_on_error
     @with_filters
     def change(
-        record: OptionalId = None,
+        words: Ids = None,
         app: Application = None,
         to: To = ...,  # pyright: ignore[reportArgumentType]  # for Typer, this default means required
         runnable: Runnable = False,
@@ -75,22 +77,25 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
         json: Json = False,
         **filter: Any,
     ) -> None:
-        id, app = parse_id_and_app(record, app)
-        _check_selection(id, filter, limit, runnable=runnable)
+        ids, app = parse_ids_and_app(words, app)
+        _check_selection(ids, filter, limit, runnable=runnable)
         with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-            _check_scope(scope, id, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
-            method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
+            _check_scope(scope, ids, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
+            method: Callable[..., Any] = partial(getattr(loaded_app.jobs, verb), by=by, detached=True, force=force)
             if runnable or restart:  # only `replay` takes these
                 method = partial(method, runnable=runnable, restart=restart)
             if verb == "prioritize":
                 method = partial(method, to=to)
-            is_by_filter = id is None
-            selection = filter if is_by_filter else {"id": id}
-            run = partial(method, by=by, detached=True, force=force, **selection)
+            if ids and verb == "cancel":
+                _note_successors(scope, dict.fromkeys(scope.databases, ids))
+            if len(ids) > 1:
+                _change_several(scope, method, ids, verb, participle, dry_run=dry_run, yes=yes, json=json)
+                return
+            is_by_filter = not ids
+            run = partial(method, **filter) if is_by_filter else partial(method, ids[0])
 
             if not is_by_filter and verb == "cancel":  # this returns the job's new state, and no counts
-                _note_successors(scope, dict.fromkeys(scope.databases, (id,)))
-                _print_cancel_result(id, run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
+                _print_cancel_result(ids[0], run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
                 return
 
             _note_ages(filter)
@@ -120,7 +125,7 @@ replay = _build_command(
     "replayed",
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
-    Pass an ID, or at least one filter. Each filter takes one value, and all must match. If another job holds the same
+    Pass IDs, or at least one filter. Each filter takes one value, and all must match. If another job holds the same
     key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, or one that may
     be half done, the command asks, unless --yes is given.
 
@@ -137,7 +142,7 @@ replay = _build_command(
 
     \b
     Examples:
-      rowlock jobs replay 42 newsroom.main:app
+      rowlock jobs replay 42 43 newsroom.main:app
       rowlock jobs replay --runnable --yes
       rowlock jobs replay --error-class httpx.ConnectError --all-schemas --yes
       rowlock jobs replay --state dead --job news.publish --dry-run
@@ -149,14 +154,14 @@ purge = _build_command(
     "purged",
     """Delete dead and blocked jobs.
 
-    Pass an ID, or at least one filter. Each filter takes one value, and all must match. Before it deletes several
+    Pass IDs, or at least one filter. Each filter takes one value, and all must match. Before it deletes several
     jobs, the command asks, unless --yes is given. It reports its progress on stderr.
 
     Unfinished sagas, and their compensations' own jobs, stay unless --force is given. It drops their compensations.
 
     \b
     Examples:
-      rowlock jobs purge 42 newsroom.main:app
+      rowlock jobs purge 42 43 newsroom.main:app
       rowlock jobs purge --state dead --older-than 90d --dry-run
       rowlock jobs purge --job news.publish --category rejected --yes --json
     """,
@@ -166,7 +171,7 @@ cancel = _build_command(
     "cancelled",
     """Cancel pending and running jobs.
 
-    Pass an ID, or at least one filter. Each filter takes one value, and all must match. A pending job is cancelled at
+    Pass IDs, or at least one filter. Each filter takes one value, and all must match. A pending job is cancelled at
     once. For a running one, its worker is asked to stop the handler, and sees this within a poll. The job is then
     cancelled and never tried again, unless the handler has completed its work. Before it cancels several jobs, the
     command asks, unless --yes is given.
@@ -177,7 +182,7 @@ cancel = _build_command(
 
     \b
     Examples:
-      rowlock jobs cancel 42 newsroom.main:app
+      rowlock jobs cancel 42 43 newsroom.main:app
       rowlock jobs cancel --job news.publish --state pending --dry-run
       rowlock jobs cancel --queue billing --older-than 2d --yes --json
     """,
@@ -187,7 +192,7 @@ run_now = _build_command(
     "made due",
     """Make scheduled and retrying jobs due now. They keep their attempt counts.
 
-    Pass an ID, or at least one filter. Locks, limits and paused queues still apply. Before it changes several jobs,
+    Pass IDs, or at least one filter. Locks, limits and paused queues still apply. Before it changes several jobs,
     the command asks, unless --yes is given.
 
     \b
@@ -201,7 +206,7 @@ prioritize = _build_command(
     "prioritized",
     """Set the priority of pending jobs, to move urgent ones forward or a flood back. A job's default is 100.
 
-    Pass an ID, or at least one filter. Due times, locks and limits still apply, and ordered jobs keep their order.
+    Pass IDs, or at least one filter. Due times, locks and limits still apply, and ordered jobs keep their order.
     A filter skips the jobs that have this priority already, are debounced or are compensating. Before it changes
     several jobs, the command asks, unless --yes is given.
 
@@ -216,7 +221,7 @@ rerun = _build_command(
     "run again",
     """Run succeeded jobs again, as new jobs with the same arguments. The new jobs belong to no batch.
 
-    Pass an ID, or at least one filter. If a pending or running job, or an unfinished saga, has the same key, no new job
+    Pass IDs, or at least one filter. If a pending or running job, or an unfinished saga, has the same key, no new job
     is created, which counts as a conflict. Before it reruns several jobs, the command asks, unless --yes is given.
 
     \b
@@ -227,35 +232,52 @@ rerun = _build_command(
 )
 
 
-def parse_id_and_app(first: str | None, second: str | None) -> tuple[int | None, str | None]:
-    """Return the ID and the application of `[ID] [APP]`, where either may be missing. Raises CommandError."""
-    id = None if first is None else parsed_job_id(first)
-    if first is None or (second is None and id is None and not first.isdecimal()):
-        return None, first
-    if not id:
-        raise CommandError(
-            f"{first!r} is neither a job ID nor an application. Pass a number such as 42, or a name such as "
-            "newsroom.main:app."
-        )
-    return id, second
-
-
-def _check_selection(id: int | None, filter: Mapping[str, Any], limit: int | None, *, runnable: bool) -> None:
-    """Check that the jobs are selected either by an ID or by filters. Raises CommandError."""
-    if id is not None and (filter or limit is not None):
+def _check_selection(ids: Sequence[int], filter: Mapping[str, Any], limit: int | None, *, runnable: bool) -> None:
+    """Check that the jobs are selected either by IDs or by filters. Raises CommandError."""
+    if ids and (filter or limit is not None):
         raise CommandError("Pass either an ID or filters, not both.")
-    if id is None and not filter and not runnable:
+    if not ids and not filter and not runnable:
         raise CommandError("Pass an ID or a filter, for example --job NAME.")
 
 
-def _check_scope(scope: Scope, id: int | None, *, yes: bool, all_schemas: bool, dry_run: bool) -> None:
+def _check_scope(scope: Scope, ids: Sequence[int], *, yes: bool, all_schemas: bool, dry_run: bool) -> None:
     """Check that a change doesn't reach several schemas by accident. Raises CommandError."""
     if not scope.has_several:
         return
-    if id is not None:  # an id means nothing without its schema
+    if ids:  # an id means nothing without its schema
         raise CommandError(NEEDS_SCHEMA)
     if yes and not (all_schemas or dry_run):  # --yes skips the question that names the schemas
         raise CommandError(f"There are {len(scope.databases):,} schemas. With --yes, {CHOOSE}.")
+
+
+def _change_several(
+    scope: Scope,
+    method: Callable[..., Any],
+    ids: Sequence[int],
+    verb: str,
+    participle: str,
+    *,
+    dry_run: bool,
+    yes: bool,
+    json: bool,
+) -> None:
+    """Change several jobs of one schema by their ids, and print the result. Exit with 1 if any is refused."""
+    [name] = scope.databases
+    run = partial(method, database=name)
+    if yes and not dry_run:
+        result = change_each(run, ids)
+    else:
+        result = change_each(partial(run, dry_run=True), ids)
+        allowed = result.ids
+        if allowed and verb in {"replay", "rerun"}:  # only one dry run for all finds those that share a key
+            result = run(ids=allowed, dry_run=True)
+        if allowed and not dry_run:
+            _confirm(scope, verb, participle, {name: result})
+            result = change_each(run, allowed)
+    skipped_ids = sorted({*ids} - {*result.ids})
+    _print_result(scope, {name: result}, participle, dry_run=dry_run, json=json, skipped_ids=skipped_ids)
+    if skipped_ids:
+        raise typer.Exit(1)
 
 
 def _change_each_schema(
@@ -371,7 +393,13 @@ def _progress_reporter(participle: str, total: int | None) -> Callable[[int], No
 
 
 def _print_result(
-    scope: Scope, results: Mapping[str, BulkResult], participle: str, *, dry_run: bool, json: bool
+    scope: Scope,
+    results: Mapping[str, BulkResult],
+    participle: str,
+    *,
+    dry_run: bool,
+    json: bool,
+    skipped_ids: Sequence[int] = (),
 ) -> None:
     from rowlock.admin.schemas.sums import sum_results
     from rowlock.store.admin.causes import causes_to_list
@@ -399,6 +427,9 @@ def _print_result(
     schemas = {"schemas": counts} if scope.has_several else {}
     new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
     rare = {name: count for name in ("unknown", "refused", "half_done") if (count := getattr(result, name))}
+    if skipped_ids:
+        details += f". Not {participle}: {', '.join(map(str, skipped_ids))}"
+        rare["skipped_ids"] = skipped_ids
     if not json:
         note_causes(result.causes)
     elif causes_to_list(result.causes)[0]:

@@ -22,7 +22,7 @@ def refuse_dropped_values(ctx: Any, args: Sequence[str]) -> None:
     counts = Counter(param.name for param in given)
     for param in params:
         value = values.get(param.name)
-        if "" in (value if param.multiple and value else [value]):
+        if "" in (value if (param.multiple or param.nargs == -1) and value else [value]):
             ctx.fail(f"{_label(param)} is empty. Pass a value. If it comes from a shell variable, set that.")
         is_single = _takes_value(param) and not param.multiple
         is_on_and_off = {*param.opts} & {*args} and {*param.secondary_opts} & {*args}

@@ -8,10 +8,13 @@ import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 
 from rowlock import App, Batch, BatchEnded
+from rowlock.admin.jobs import StoredJobs
 from rowlock.features.batches.callbacks import begin, end_batches
 from rowlock.features.batches.sql import add
 from rowlock.features.results.codec import result_attachment
@@ -141,6 +144,87 @@ def test_a_command_takes_both_an_id_and_an_application(
     assert "No job has the id 77" in cli("jobs", command, "77", "news:app").sentence
     for wrong in ("0", "-", "news", "9" * 30):
         assert "neither a job ID" in cli("jobs", command, wrong, "news:app").sentence
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize(
+    ("command", "state"),
+    [
+        ("replay", "dead"),
+        ("purge", "dead"),
+        ("cancel", "pending"),
+        ("run-now", "pending"),
+        ("prioritize --to 1", "pending"),
+        ("rerun", "succeeded"),
+    ],
+)
+def test_a_change_takes_several_ids(cli: Cli, table: JobTable, command: str, state: str) -> None:  # contract: O2
+    later = table.now() + timedelta(hours=1)
+    *ids, other = table.add(4, state=state, run_at=later, fingerprint=NO_ARGUMENTS)
+    change = ("jobs", *command.split(), *map(str, ids), str(ids[0]))
+    before = table.rows()
+
+    assert cli(*change, "news:app", "--dry-run").out.startswith("3 jobs would be ")
+    assert "3 jobs would be" in cli(*change).sentence  # there is no terminal to ask
+    assert "either an ID or filters" in cli(*change, "--queue", "a", "--yes").sentence
+    assert table.rows() == before
+
+    result = cli(*change, "--yes", "--json", "--by", "ann")
+    assert (result.code, result.json["count"]) == (0, 3)
+    assert len(result.json.get("new_ids", ())) == (3 if command == "rerun" else 0)
+    assert table.row(other) == before[-1]
+    assert command == "rerun" or not set(table.rows(ids)) & set(before)
+    entries = cli("audit", "--json").json["items"]
+    assert [(each["detail"]["id"], each["by"]) for each in reversed(entries)] == [(id, "ann") for id in ids]
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("asks", [True, False])
+def test_a_refused_id_is_explained_and_the_others_are_changed(
+    cli: Cli, table: JobTable, monkeypatch: pytest.MonkeyPatch, asks: bool
+) -> None:  # contract: O2
+    [pending] = table.add()
+    [first], [same_key], [last] = (table.dead(key=key, fingerprint=NO_ARGUMENTS) for key in "aab")
+    replay = ("jobs", "replay", *map(str, (last, 9999, pending, same_key, first)))
+    questions: list[str] = []
+    monkeypatch.setattr("sys.stdin", Terminal())
+    monkeypatch.setattr("typer.confirm", lambda question, **_: questions.append(question) or True)
+    skipped = sorted([9999, pending, same_key])
+
+    plan = cli(*replay, "--dry-run", "--json")
+    assert (plan.code, plan.json["count"], plan.json["skipped_ids"]) == (1, 2, skipped)
+    result = cli(*replay, *(() if asks else ("--yes",)))
+    assert (result.code, result.out) == (1, f"2 jobs replayed. Not replayed: {', '.join(map(str, skipped))}\n")
+    for why in ("No job has the id 9999", f"Job {pending} can't be replayed", f"job {first} has the same key"):
+        assert result.err.count(why) == 1
+    assert questions == (["Replay 2 jobs?"] if asks else [])
+    assert table.states([first, same_key, last]) == ["pending", "dead", "pending"]
+
+
+def test_a_wrong_word_among_ids_changes_nothing(cli: Cli, table: JobTable) -> None:  # contract: O2, Z1
+    one, two = map(str, table.dead(2))
+    for words in ([f"{one},{two}"], [f"{one} {two}"], [one, "x", two], ["news:app", one], [one, two, "0"]):
+        assert "neither a job ID" in cli("jobs", "purge", *words, "--yes").sentence
+    assert "APP '7x'" in cli("jobs", "purge", one, two, "7x", "--yes").sentence
+    for words in (["", one], [one, "", two], [one, ""]):
+        assert cli("jobs", "purge", *words, "--yes").code == 2
+    assert table.states() == ["dead", "dead"]
+    assert "takes one ID" in cli("jobs", "explain", one, two).sentence
+
+
+def test_a_failure_among_several_ids_says_how_far_the_command_got(cli: Cli, table: JobTable) -> None:  # contract: O2
+    ids = table.dead(3)
+    purge = StoredJobs.purge
+
+    def fail_second(self: StoredJobs, id: int, **options: Any) -> Any:
+        if id == ids[1]:
+            raise ConnectionError
+        return purge(self, id, **options)
+
+    with mock.patch.object(StoredJobs, "purge", fail_second):
+        result = cli("jobs", "purge", *map(str, ids), "--yes")
+    assert (result.code, f"stopped at job {ids[1]}" in result.err) == (1, True)
+    assert [row.id for row in table.rows()] == ids[1:]
 
 
 def test_names_precede_the_application_argument(

@@ -317,3 +317,14 @@ def test_a_workflows_batches_promise_no_callback(
     batch = shop.t.steps(ids["undone"])["refund"].batch_id
     shop.t.jobs.replay(ids["undone"], restart=True)  # which deletes its steps
     check(batch, ids["undone"], None, "started by")
+
+
+@pytest.mark.sql
+def test_each_of_several_ids_is_cancelled_as_if_it_were_alone(
+    shop: Shop, ids: dict[str, int], cli: Any
+) -> None:  # contract: U18, O2
+    result = cli("jobs", "cancel", *(str(ids[how]) for how in ("asleep", "halted", "shipping")), "--yes", "--json")
+    assert (result.code, result.json["count"], result.json["skipped_ids"]) == (1, 2, [ids["shipping"]])
+    assert "point of no return" in result.err
+    shop.t.drain()
+    assert [shop.t.jobs.get(ids[how]).compensation for how in ("asleep", "halted")] == ["done", "done"]

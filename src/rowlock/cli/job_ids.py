@@ -1,0 +1,58 @@
+"""Read the job ids of a command line, and change those jobs one by one."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from rowlock.cli import output
+from rowlock.cli.error_exit import CommandError, print_error
+from rowlock.errors import InvalidState, KeyTaken, NotFound
+from rowlock.model.helpers.validation import parsed_job_id, short_repr
+
+if TYPE_CHECKING:
+    from rowlock.model.attempts.settlement import State
+    from rowlock.store.admin.bulk import BulkResult
+
+
+def parse_ids_and_app(first: Sequence[str] | None, last: str | None) -> tuple[list[int], str | None]:
+    """Return the sorted ids and the application of `[ID]... [APP]`, where both may be missing. Raises CommandError.
+
+    The parser takes the last argument for the application, also if it is an id.
+    """
+    words = [each for each in (*(first or ()), last) if each is not None]
+    has_app = bool(words) and parsed_job_id(words[-1]) is None and not re.fullmatch(r"[\d,\s]+", words[-1])
+    ids: set[int] = set()
+    for word in words[:-1] if has_app else words:
+        if not (id := parsed_job_id(word)):
+            raise CommandError(
+                f"{short_repr(word)} is neither a job ID nor an application. Pass each ID as an argument of its own, "
+                "and the application last, as in: 42 43 newsroom.main:app"
+            )
+        ids.add(id)
+    return sorted(ids), words[-1] if has_app else None
+
+
+def change_each(change: Callable[[int], BulkResult | State], ids: Sequence[int]) -> BulkResult:
+    """Change each job by its id, and return the sum. If a job is refused, print why and go on.
+
+    A change with `ids=` would skip jobs without a reason, also some that it changes by `id`, such as a dead saga.
+    """
+    from rowlock.admin.schemas.sums import sum_results
+    from rowlock.store.admin.bulk import BulkResult
+
+    results: dict[int, BulkResult] = {}
+    for id in ids:
+        try:
+            result = change(id)
+        except (NotFound, InvalidState, KeyTaken) as refusal:
+            print_error(refusal)
+        except Exception:
+            output.note(f"The command has stopped at job {id}, and hasn't tried the higher IDs.")
+            raise
+        else:
+            results[id] = result if isinstance(result, BulkResult) else BulkResult(1, 0)  # a cancel returns a state
+    total = sum_results({str(id): each for id, each in results.items()})
+    return replace(total, ids=tuple(results), new_ids=tuple(id for each in results.values() for id in each.new_ids))
