@@ -36,6 +36,26 @@ def test_explain_a_job_that_is_not_due(frozen_table: JobTable) -> None:  # contr
     assert "in 3 h" in found.sentence
 
 
+def test_explain_gives_the_advice_of_status_for_a_misspelled_queue(app_factory: Callable[..., Any]) -> None:
+    # contract: H4
+    app = app_factory()
+
+    @app.job(name="charge", queue="billing", max_attempts=1, timeout=30)
+    def charge() -> None: ...
+
+    misspelled = charge.using(queue="biling").enqueue().id
+    assert "start `rowlock run`" in app.jobs.explain(charge.enqueue().id).sentence
+    sentence = app.jobs.explain(misspelled).sentence
+    [advice] = (each.advice for each in app.status().problems if each.kind == "unserved_queue")
+    assert ("typo for 'billing'" in advice, "rowlock run" in sentence) == (True, False)
+    assert advice[1:-1] in sentence
+
+    app.queue("biling")
+    assert "start `rowlock run`" in app.jobs.explain(misspelled).sentence
+    app.run_burst()
+    assert app.jobs.get(misspelled).state == "succeeded"
+
+
 def test_explain_names_the_failure_before_a_retry(frozen_table: JobTable) -> None:  # contract: H4
     [id_] = frozen_table.add(
         run_at=frozen_table.now() + timedelta(seconds=90), attempt=1, error_category="failed", error_class="ValueError"
