@@ -113,7 +113,7 @@ def test_a_reader_gets_neither_payloads_nor_buttons(live: Live, ada: Visitor) ->
 @only_pages
 @pytest.mark.parametrize(
     ("query", "error"),
-    [("chosen=yes", "No rows are selected"), ("id=", "can't be an id"), ("ids=7001", "no parameter 'ids'")],
+    [("chosen=yes", "No rows are selected"), ("id=", "A row's id"), ("ids=7001", "no parameter 'ids'")],
 )
 def test_a_wrong_choice_returns_to_the_list(live: Live, ada: Visitor, query: str, error: str) -> None:
     # contract: Q16
