@@ -12,6 +12,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.causes import note_causes
+from rowlock.cli.confirmation import confirm_change, progress_reporter
 from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.job_ids import change_each, parse_ids_and_app
 from rowlock.cli.jobs import warn_if_unknown_job
@@ -25,9 +26,6 @@ from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
     from rowlock.store.admin.bulk import BulkResult
-
-PROGRESS_EVERY_JOBS = 2_000
-"""The number of changed jobs between two progress lines."""
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
 Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", help=_IDS_HELP, show_default=False)]
@@ -290,7 +288,9 @@ def _change_each_schema(
         nonlocal remaining
         if remaining == 0:
             return None
-        result = run(limit=remaining, database=name, progress=participle and _progress_reporter(participle, None))
+        result = run(
+            limit=remaining, database=name, progress=participle and progress_reporter(f"jobs {participle}", None)
+        )
         remaining = remaining and remaining - result.count
         return result
 
@@ -309,7 +309,9 @@ def _confirm_and_change(
         _confirm(scope, verb, participle, plans)
 
     def change(name: str) -> BulkResult:
-        changed = run(ids=plans[name].ids, database=name, progress=_progress_reporter(participle, counts[name]))
+        changed = run(
+            ids=plans[name].ids, database=name, progress=progress_reporter(f"jobs {participle}", counts[name])
+        )
         plan = plans[name]
         return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
@@ -365,31 +367,14 @@ def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkR
     jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
         jobs += f" in {pluralize(len(counts), 'schema')}"
-    if not sys.stdin.isatty():
-        raise CommandError(
-            f"{jobs} would be {participle}, but there is no terminal to confirm that. Add --yes, or --dry-run."
-        )
-    if scope.has_several:
-        output.note(_format_schema_counts(counts))
-    _note_plan(plans)
-    output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
+    question = f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?"
+    confirm_change(
+        question, f"{jobs} would be {participle}", _format_schema_counts(counts) if scope.has_several else None
+    )
 
 
 def _format_schema_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} in {name}" for name, count in counts.items())
-
-
-def _progress_reporter(participle: str, total: int | None) -> Callable[[int], None]:
-    """Return a callback that reports a large change's progress on stderr."""
-    reported = 0
-
-    def report(count: int) -> None:
-        nonlocal reported
-        if count - reported >= PROGRESS_EVERY_JOBS:
-            reported = count
-            output.note(f"{count:,}{'' if total is None else f' of {total:,}'} jobs {participle} so far")
-
-    return report
 
 
 def _print_result(
