@@ -12,7 +12,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.causes import note_causes
-from rowlock.cli.confirmation import confirm_change, progress_reporter
+from rowlock.cli.confirmation import progress_reporter, require_terminal
 from rowlock.cli.error_exit import CommandError, exit_on_error
 from rowlock.cli.job_ids import change_each, parse_ids_and_app
 from rowlock.cli.jobs import warn_if_unknown_job
@@ -367,10 +367,11 @@ def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkR
     jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
         jobs += f" in {pluralize(len(counts), 'schema')}"
-    question = f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?"
-    confirm_change(
-        question, f"{jobs} would be {participle}", _format_schema_counts(counts) if scope.has_several else None
-    )
+    require_terminal(f"{jobs} would be {participle}")
+    if scope.has_several:
+        output.note(_format_schema_counts(counts))
+    _note_plan(plans)
+    output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
 
 
 def _format_schema_counts(counts: Mapping[str, int]) -> str:

@@ -1,4 +1,4 @@
-"""Ask before a bulk change of jobs or rows, and report its progress."""
+"""Require a person's confirmation for a bulk change of jobs or rows, and report its progress."""
 
 from __future__ import annotations
 
@@ -12,13 +12,10 @@ PROGRESS_EVERY = 2_000
 """The number of changed jobs or rows between two progress lines."""
 
 
-def confirm_change(question: str, outcome: str, details: str | None = None) -> None:
-    """Print the `details`, and ask. Without a terminal, raise a CommandError that names the `outcome`."""
+def require_terminal(outcome: str) -> None:
+    """Raise a CommandError that names the `outcome`, unless there is a terminal on which a person can confirm it."""
     if not sys.stdin.isatty():
         raise CommandError(f"{outcome}, but there is no terminal to confirm that. Add --yes, or --dry-run.")
-    if details:
-        output.note(details)
-    output.confirm(question)
 
 
 def progress_reporter(what: str, total: int | None) -> Callable[[int], None]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.confirmation import confirm_change, progress_reporter
+from rowlock.cli.confirmation import progress_reporter, require_terminal
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import After, Limit
 from rowlock.cli.lookup import load_app
@@ -139,7 +139,9 @@ def _confirm_and_change(run: Callable[..., RowsResult], plan: RowsResult, verb: 
     if not plan:
         return plan
     rows = pluralize(plan.count, "dead row")
-    confirm_change(f"{verb.capitalize()} {rows}?", f"{rows} would be {participle}", plan.effect)
+    require_terminal(f"{rows} would be {participle}")
+    output.note(plan.effect)
+    output.confirm(f"{verb.capitalize()} {rows}?")
     changed = run(ids=plan.ids, progress=progress_reporter(f"rows {participle}", plan.count))
     return sum_row_results([replace(plan, count=0, ids=()), changed])
 

@@ -43,7 +43,7 @@ def test_a_button_changes_only_the_previewed_rows_that_are_still_dead(
 ) -> None:  # contract: Q16, O6
     mail = Mail(live, "lease", place)
     first, *_ = mail.add_dead("repaired since", "a", "b")
-    rows = link(ada, "/failures", "Show dead rows")
+    rows = link(ada, "/failures", "Show<")
     assert link(ada, "/queues", "3 dead") == rows
     preview = link(ada, rows, f"{verb} all")
     assert link(ada, "/failures", f"{verb} all") == preview
