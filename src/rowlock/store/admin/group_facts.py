@@ -7,7 +7,7 @@ long, so these queries read only the rare jobs that matter, and compare a limite
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +15,7 @@ from sqlalchemy import BigInteger, ColumnElement, Select, column, func, literal_
 from sqlalchemy.engine import Connection
 
 from rowlock.model.attempts.settlement import State
+from rowlock.model.attempts.steps import Compensation
 from rowlock.store.admin import half_done
 from rowlock.store.admin.by_state import FAILING_STATES, IS_FAILING, by_index, id_order
 from rowlock.store.admin.causes import LOCATION, MESSAGE
@@ -26,22 +27,23 @@ from rowlock.store.types import IS_SAGA, as_str, uncached
 MAX_COMPARED = 1_000
 """How many of the newest errors are compared in each state: once for the larger groups, and once for the others."""
 _KEY = "job, error_category, error_class"
-_HALF_DONE = "half done"
-"""Stands in place of a `compensation` in the counts."""
+_Key = tuple[Any, ...]
+"""A group's state, followed by the columns `_KEY`."""
 
 
 def with_facts(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup]) -> list[FailureGroup]:
     """Return the groups with their half done jobs, their sagas' phases, and whether their errors differ."""
     if not groups:
         return []
-    counts = _count_rare_jobs(conn, db, groups)
+    half_done_jobs = _count_half_done(conn, db, groups)
+    sagas = _unfinished_sagas(conn, db, groups)
     compared = _compare_errors(conn, db, [each for each in groups if each.job != OTHERS])
     described: list[FailureGroup] = []
     for group in groups:
-        phases = counts[_key(group)]
-        half_done_jobs = min(phases.pop(_HALF_DONE, 0), group.count)
-        phases[None] = group.count - phases.total()
-        facts: dict[str, Any] = {"half_done": half_done_jobs, "compensations": frozenset(+phases)}
+        facts: dict[str, Any] = {
+            "half_done": min(half_done_jobs[_key(group)], group.count),  # more can have died since the survey
+            "compensations": _compensations(group, sagas[_key(group)]),
+        }
         if errors := compared.get(group.latest_id):
             least, greatest = (errors.least_message, errors.least_place), (errors.last_message, errors.last_place)
             facts["errors_differ"] = least != greatest or (False if errors.jobs == group.count else None)
@@ -50,40 +52,57 @@ def with_facts(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup])
     return described
 
 
-def _key(group: FailureGroup) -> tuple[Any, ...]:
+def _key(group: FailureGroup) -> _Key:
     return group.state, group.job, group.category, group.error_class
 
 
-def _count_rare_jobs(
-    conn: Connection, db: SqlContext, groups: Sequence[FailureGroup]
-) -> dict[tuple[Any, ...], Counter[str | None]]:
-    """Count each group's sagas by their phase, and its half done jobs."""
-    dead = " WHERE ".join(by_index(db, State.DEAD))
-    sources = [
-        (State.DEAD, f"'{_HALF_DONE}'", f"{dead} AND {half_done.was_interrupted('rowlock_job')}"),
-        (State.DEAD, "compensation", f"{dead} AND compensation IS NOT NULL"),
-        (State.BLOCKED, "compensation", f"{' WHERE '.join(by_index(db, State.BLOCKED))} AND compensation IS NOT NULL"),
-        (
-            State.PENDING,
-            "compensation",
-            f"rowlock_job WHERE {IS_SAGA} AND {db.dialect.is_still(*FAILING_STATES)} AND {IS_FAILING}",
-        ),
-    ]
-    states = {each.state for each in groups}
-    statement = " UNION ALL ".join(
-        f"SELECT '{state}', {_KEY}, {kind}, COUNT(*) FROM {source} GROUP BY 2, 3, 4, 5"
-        for state, kind, source in sources
-        if state in states
-    )
-    rows: list[Sequence[Any]] = fetch(conn, text(statement))
-    if states != {State.PENDING}:
-        rows += [(state, *error, _HALF_DONE, 1) for _, state, *error in half_done.ancestors(conn, db)]
+def _by_group(groups: Sequence[FailureGroup], rows: Iterable[Sequence[Any]]) -> Iterator[tuple[_Key, Any]]:
+    """Yield the key of each row's group, and the row's last value. The rows begin with the parts of a key."""
     keys = set(map(_key, groups))
-    counts = defaultdict[tuple[Any, ...], Counter[str | None]](Counter)
-    for *stored, kind, count in rows:
+    for *stored, value in rows:
         key = tuple(map(as_str, stored))
-        counts[key if key in keys else (key[0], OTHERS, None, None)][as_str(kind)] += count
+        yield key if key in keys else (key[0], OTHERS, None, None), value
+
+
+def _count_half_done(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup]) -> Counter[_Key]:
+    if all(each.state is State.PENDING for each in groups):
+        return Counter()
+    dead = [each for each in groups if each.state is State.DEAD]
+    is_cut = any(each.job == OTHERS for each in dead)
+    errors = None if is_cut else [(each.category, each.error_class) for each in dead]
+    rows: list[Sequence[Any]] = [(*key, 1) for _, *key in half_done.ancestors(conn, db, errors)]
+    source = " WHERE ".join(by_index(db, State.DEAD))
+    for condition in half_done.interruptions("rowlock_job", errors):
+        rows += fetch(conn, text(f"SELECT 'dead', {_KEY}, COUNT(*) FROM {source} AND {condition} GROUP BY {_KEY}"))
+    counts = Counter[_Key]()
+    for key, count in _by_group(groups, rows):
+        counts[key] += count
     return counts
+
+
+def _unfinished_sagas(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup]) -> dict[_Key, Counter[str]]:
+    """Count each group's unfinished sagas by their phase. They have an index of their own."""
+    sagas = defaultdict[_Key, Counter[str]](Counter)
+    if not any(each.sagas > each.compensated for each in groups):
+        return sagas
+    is_retrying = f"{db.dialect.is_still(*FAILING_STATES)} AND {IS_FAILING}"
+    statement = f"""
+SELECT compensation, CASE WHEN state = 'running' THEN 'pending' ELSE state END, {_KEY}, COUNT(*) FROM rowlock_job
+ WHERE {IS_SAGA} AND ({db.dialect.is_still(State.DEAD, State.BLOCKED)} OR ({is_retrying})) GROUP BY 1, 2, 3, 4, 5"""
+    rows = [(*key, (as_str(phase), count)) for phase, *key, count in fetch(conn, text(statement))]
+    for key, (phase, count) in _by_group(groups, rows):
+        sagas[key][phase] += count
+    return sagas
+
+
+def _compensations(group: FailureGroup, unfinished: Counter[str]) -> frozenset[str | None]:
+    counts = {
+        None: group.count - group.sagas,
+        Compensation.DONE.value: group.compensated,
+        Compensation.DROPPED.value: group.sagas - group.compensated - unfinished.total(),
+        **unfinished,
+    }
+    return frozenset(phase for phase, count in counts.items() if count > 0)
 
 
 def _compare_errors(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup]) -> dict[int, Any]:

@@ -20,7 +20,10 @@ from rowlock.store.failed_attempts import LOST
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.types import uncached
 
+DeadErrors = Collection[tuple[str | None, str | None]] | None
+"""The category and the error class of each group of dead jobs, or None if they aren't all known."""
 _CHUNK = 1_000
+_CRASHED = ErrorCategory.ATTEMPTS_EXHAUSTED
 _KILLED = class_path(HandlerKilled)
 
 
@@ -28,13 +31,26 @@ def _is_unresolved(job: str) -> str:
     return f"{job}.state IN ('dead', 'blocked', 'cancelled') AND coalesce({job}.compensation, '') <> 'done'"
 
 
-def was_interrupted(job: str) -> str:
+def interruptions(job: str, errors: DeadErrors) -> list[str]:
+    """Return a condition for each way in which dead jobs with these errors can have been interrupted.
+
+    The conditions exclude each other. With an OR between them, PostgreSQL would read the row of every dead job.
+    """
+    ways: list[str] = []
+    if errors is None or any(category == _CRASHED for category, _ in errors):
+        ways.append(f"{job}.error_category = '{_CRASHED}'")
+    if errors is None or any(error_class == _KILLED for _, error_class in errors):
+        ways.append(f"{job}.error_class = '{_KILLED}' AND coalesce({job}.error_category, '') <> '{_CRASHED}'")
+    return [f"{job}.state = 'dead' AND {way} AND {_was_interrupted(job)}" for way in ways]
+
+
+def _was_interrupted(job: str) -> str:
     """Return the SQL condition that the job with this table name or alias was cut off in its work.
 
     Either it must not start twice, and a shutdown, an outage or a crash has ended it. Or it was cancelled during an
     attempt, or after its only attempt had begun.
     """
-    was_hit = f"({job}.error_category = '{ErrorCategory.ATTEMPTS_EXHAUSTED}' OR {job}.error_class = '{_KILLED}')"
+    was_hit = f"({job}.error_category = '{_CRASHED}' OR {job}.error_class = '{_KILLED}')"
     # A Celery task that must not start twice is given up before it has used its `SPARE_ATTEMPTS`.
     must_start_once = f"({job}.max_attempts = 1 OR {job}.attempt < {job}.max_attempts)"
     last_outcome = f"(SELECT a.outcome FROM rowlock_attempt a WHERE a.job_id = {job}.id ORDER BY a.id DESC LIMIT 1)"
@@ -65,7 +81,7 @@ def is_interrupted(conn: Connection, db: SqlContext, id: int) -> bool:
 
 def _interrupted_jobs(db: SqlContext, ids: Sequence[int]) -> str:
     jobs = db.dialect.select_jobs("id, state, compensation, error_category, error_class, attempt, max_attempts", ids)
-    return f"SELECT id, 0 FROM ({jobs}) AS own WHERE {was_interrupted('own')}"
+    return f"SELECT id, 0 FROM ({jobs}) AS own WHERE {_was_interrupted('own')}"
 
 
 def among(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
@@ -96,20 +112,20 @@ def _look_down(conn: Connection, db: SqlContext, ids: Collection[int]) -> Iterab
         statement = f"""
 {_interrupted_jobs(db, part)}
 UNION
-SELECT s.job_id, CASE WHEN {was_interrupted("child")} THEN 0 ELSE child.id END FROM {_FAMILIES}
-   AND s.job_id {these} AND ({was_interrupted("child")} OR {is_parent})"""
+SELECT s.job_id, CASE WHEN {_was_interrupted("child")} THEN 0 ELSE child.id END FROM {_FAMILIES}
+   AND s.job_id {these} AND ({_was_interrupted("child")} OR {is_parent})"""
         yield from fetch(conn, uncached(statement))
 
 
-def ancestors(conn: Connection, db: SqlContext) -> list[Any]:
+def ancestors(conn: Connection, db: SqlContext, errors: DeadErrors) -> list[Any]:
     """Return all jobs that may be half done only because of a child, with their state, name and error.
 
     This starts at the interrupted jobs, because they are few, and failed parents can be many.
     """
     columns = "parent.id, parent.state, parent.job, parent.error_category, parent.error_class"
-    not_itself = f"CASE WHEN {was_interrupted('parent')} THEN 1 ELSE 0 END = 0"
+    not_itself = f"CASE WHEN {_was_interrupted('parent')} THEN 1 ELSE 0 END = 0"
     found: dict[int, Any] = {}
-    conditions = [was_interrupted("child")]
+    conditions = [f"child.state = 'cancelled' AND {_was_interrupted('child')}", *interruptions("child", errors)]
     while conditions:
         statement = f"SELECT DISTINCT {columns} FROM {_FAMILIES} AND {not_itself} AND {conditions.pop()}"
         new = {row.id: row for row in fetch(conn, uncached(statement)) if row.id not in found}
