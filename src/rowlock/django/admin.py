@@ -24,6 +24,8 @@ from rowlock.store.connections.registry import current_or_main_schema
 from rowlock.web.notices import NOT_LOGGED_IN
 
 PAGE_SIZE = 100
+FAILING = "failing"
+"""The choice among the states that lists the jobs that have failed and are tried again."""
 
 
 @admin.register(Job)
@@ -63,7 +65,7 @@ class JobAdmin(admin.ModelAdmin):
         after = _id(request.GET["after"]) if request.GET.get("after") else None
         status = 200
         try:
-            page = get_app().jobs.list(limit=PAGE_SIZE, after=after, **filters)
+            page = get_app().jobs.list(limit=PAGE_SIZE, after=after, **_job_filter(filters))
         except ArgumentError as error:
             messages.error(request, str(error))
             page = Page([], None)
@@ -78,7 +80,7 @@ class JobAdmin(admin.ModelAdmin):
             ],
             "next": page.next,
             "filters": filters,
-            "states": [state.value for state in State],
+            "states": [FAILING, *(state.value for state in State)],
             "can_act": access.act,
             "shows_messages": access.payloads,
             **(extra_context or {}),
@@ -119,6 +121,14 @@ class JobAdmin(admin.ModelAdmin):
             messages.success(request, summary)
         else:
             messages.warning(request, f"{summary} {rule}")
+
+
+def _job_filter(filters: dict[str, str]) -> dict[str, Any]:
+    job_filter: dict[str, Any] = dict(filters)
+    if job_filter.get("state") == FAILING:
+        del job_filter["state"]
+        job_filter["failing"] = True
+    return job_filter
 
 
 def _refuse_repeated_parameters(request: Any) -> None:

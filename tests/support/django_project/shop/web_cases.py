@@ -7,6 +7,7 @@ from asgiref.sync import async_to_sync
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.test import TestCase
 from django.urls import reverse
 
@@ -50,6 +51,15 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertContains(async_to_sync(self.async_client.get)(self.page, {"show": "arguments"}), "private-argument")
         self.client.logout()
         self.assertRedirects(self.client.get(self.page), f"/admin/login/?next={self.page}")
+
+    def test_failing_jobs_are_listed_while_they_are_due_again(self):  # contract: O8
+        self.grant("view_job")
+        self.assertNotContains(self.client.get(LIST, {"state": "failing"}), f'href="{self.page}"')
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE rowlock_job SET attempt = 1, max_attempts = 3, error_class = 'bank.Timeout'")
+        page = self.client.get(LIST, {"state": "failing"})
+        for text in (f'href="{self.page}"', "bank.Timeout", "<option selected>failing</option>"):
+            self.assertContains(page, text)
 
     def test_each_permission_grants_only_its_own_right(self):
         rights = {}
