@@ -15,7 +15,7 @@ import sys
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from sqlalchemy import Column, Connection, literal_column, select
+from sqlalchemy import Column, Connection, literal_column, null, select
 
 from rowlock.app import App
 from rowlock.model.messages.masking import masked_url
@@ -70,8 +70,9 @@ def _find_earlier_use(conn: Connection, db: Database, tables: Collection[str], a
     if schema.worker.name not in tables:
         return None
     c = schema.worker.c
-    earlier_workers = conn.execute(select(c.name, c.started_at, c.queues, c.hung).where(c.started_at < began_at)).all()
-    for worker, (queues, _hung) in workers.ROW_FORMAT.read(db, earlier_workers):
+    fields = c.name, c.started_at, c.queues, c.hung, null().label("running_rows")  # the table may be unmigrated
+    earlier_workers = conn.execute(select(*fields).where(c.started_at < began_at)).all()
+    for worker, (queues, *_) in workers.ROW_FORMAT.read(db, earlier_workers):
         if not left.include(worker.started_at) and (served := set(queues).intersection(_subscription_names(app))):
             return f"had a worker for {min(served)!r} before this test run, so the rows of that queue table may be real"
     return None

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
 
 from rowlock import App
 from rowlock.store.admin.explain import explain
@@ -13,10 +17,14 @@ from rowlock.store.jobs.rescue import end_leases
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import list_, write_alive
 from rowlock.types import Reason
+from rowlock.worker.maintenance import row_reporter
 from rowlock.worker.runtime import this_process
+from support.cli import commands
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 from support.live import Live
+from support.queue_tables import Queue
+from support.visitor import Visitor, by_name
 from support.waiting import wait_until_async
 
 
@@ -53,6 +61,54 @@ async def test_a_worker_lists_its_queues_and_running_jobs(app_factory: Callable[
         for each in running:
             await live.ended(each)
     assert live.app.workers.list() == ()  # it has said that it ends
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("batch_size", [None, 5])
+async def test_a_worker_that_runs_rows_does_not_look_idle(
+    live_factory: Callable[..., Live],
+    form: str,
+    batch_size: int | None,
+    capsys: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:  # contract: H7
+    monkeypatch.setattr(row_reporter, "PAUSE_S", 0.02)
+    monkeypatch.setattr(row_reporter.RowReporter, "first_pause_s", 0.02)
+    live = live_factory(workers=3)
+    mail = Queue(live, form)
+    go_on = asyncio.Event()
+
+    async def send(body: str) -> None:
+        await go_on.wait()
+
+    async def send_all(bodies: list[str]) -> None:
+        await go_on.wait()
+
+    if batch_size:
+        mail.subscribe(batch_size=batch_size)(send_all)
+    else:
+        mail.subscribe()(send)
+
+    async def has_reported(count: int) -> bool:
+        workers = await asyncio.to_thread(live.app.workers.list)
+        return [each.running_rows for each in workers] == [{"mail": count}]
+
+    def page() -> str:
+        return Visitor(live.app.dashboard(authorize=by_name)).text("/workers")
+
+    (tmp_path / "post.py").write_text(f"from rowlock import App\napp = App({live.database.url!r})")
+    monkeypatch.chdir(tmp_path)
+    mail.add("a", "b")
+    async with live.worker():
+        await wait_until_async(lambda: has_reported(2))
+        assert "mail 2 rows" in await asyncio.to_thread(page)
+        with commands(capsys, tmp_path) as cli:
+            assert (await asyncio.to_thread(cli, "workers", "post:app")).out.rstrip().endswith("mail 2")
+        go_on.set()
+        await wait_until_async(lambda: has_reported(0))
+        assert "no job, and no row reported" in await asyncio.to_thread(page)
+    assert live.app.workers.list() == ()
 
 
 def test_a_worker_that_fell_silent_is_listed_for_an_hour(migrated_database: Database) -> None:  # contract: H7
