@@ -140,7 +140,7 @@ class PublicCalls:
             # With a taken key, the job's own INSERT can't fail before the batch's is sent.
             r"Job\.(using|a?enqueue_many)": {"key": "held"},
             r"Steps\..*|Job\.a?(signal|published)": {"id": self._waiting},
-            r"Queues\.(dead_rows|a?purge|a?replay)": {"name": "mail"},
+            r"Queues\.(dead_rows|purge|replay)": {"name": "mail"},
             r"Batches\..*": {"id": self.batch.id},
             r"Limits\.a?set": {"concurrency": 2},
             r"Context\.a(step|transaction)": {"function": partial(asyncio.sleep, 0)},

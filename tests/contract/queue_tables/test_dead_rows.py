@@ -52,11 +52,11 @@ async def test_dead_rows_are_listed_replayed_and_purged_beside_a_worker(live: Li
         plan = mail.queues.replay(mail.name, dry_run=True)
         assert (plan, plan.ids) == (RowsResult(2), (repaired, hopeless))
         assert mail.dead() == ["repaired", "hopeless"]
-        assert await mail.queues.areplay(mail.name, by="ann") == RowsResult(2)
+        assert await asyncio.to_thread(mail.queues.replay, mail.name, by="ann") == RowsResult(2)
         await until_dead("hopeless", runs=7)
         assert sorted(mail.runs[4:]) == [("hopeless", 1), ("hopeless", 2), ("repaired", 1)]
         assert mail.queues.purge(mail.name, dry_run=True).ids == (hopeless,)
-        assert await mail.queues.apurge(mail.name, ids=[hopeless], by="bob") == RowsResult(1)
+        assert await asyncio.to_thread(mail.queues.purge, mail.name, ids=[hopeless], by="bob") == RowsResult(1)
     assert mail.dead() == []
     assert mail.bodies() == (["repaired", "later"] if place == "status" else ["later"])
     assert mail.row(later) == before

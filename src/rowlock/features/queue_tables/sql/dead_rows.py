@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 import sqlalchemy as sa
@@ -136,7 +136,8 @@ class TableDeadRows:
             columns.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
         elif payloads and dead.subscription._definition.takes_row:
             columns += [each.label(f"rl_column_{n}") for n, each in enumerate(dead.table.c)]
-        rows = candidates.read(conn, dead, sa.select(*columns).where(self._among(ids)).order_by(dead.id))
+        statement: Any = sa.select(*columns).where(self._among(ids)).order_by(dead.id)
+        rows = candidates.read(conn, dead, statement)
         return [DeadRow(row.rl_id, as_utc(row.rl_run_at), self._input_text(conn, row)) for row in rows]
 
     def _input_text(self, conn: Connection, row: Any) -> str | None:
@@ -150,7 +151,7 @@ class TableDeadRows:
             if isinstance(value, str | None):
                 return value
             is_binary = isinstance(value, bytes | memoryview)
-            stored: Any = value if is_binary else msgspec.json.encode(value, enc_hook=str)
+            stored = cast("bytes", value) if is_binary else msgspec.json.encode(value, enc_hook=str)
         except Exception:  # noqa: BLE001 - a user's own column type can raise anything on a value that it can't read
             return None
         return bytes(stored).decode(errors="backslashreplace")
