@@ -57,7 +57,7 @@ def refusal_of(response: Any) -> tuple[str, dict[str, str]]:
 @pytest.mark.parametrize("path", ["/jobs?", "/change?action=purge&"])
 @pytest.mark.parametrize(
     ("name", "typed", "why"),
-    [("older_than", "30", "no unit"), ("since", '2 "<months>', "number and a unit"), ("batch", "x", "whole number")],
+    [("older_than", "30", "no unit"), ("since", '2 "<months>', "The age is"), ("batch", "x", "whole number")],
 )
 def test_a_wrong_filter_returns_to_its_form(ada: Visitor, path: str, name: str, typed: str, why: str) -> None:
     # contract: D2

@@ -6,6 +6,7 @@ from typing import cast
 
 from starlette.exceptions import HTTPException
 
+from rowlock.model.admin.filter_words import AGES
 from rowlock.model.admin.job_filter import FILTERS, JobFilter, checked_values
 from rowlock.model.helpers.validation import parsed_id
 from rowlock.web.page import PageContext
@@ -34,7 +35,8 @@ def job_filter(page: PageContext) -> JobFilter:
             values[name] = True
         else:
             values[name] = parse_whole_number(text) if field.type is int else text
-    checked_values(values, lambda name: FILTERS[name].label)  # the API's error would name an argument
+    # The API's error would name an argument. The label of an age is no subject for a sentence.
+    checked_values(values, lambda name: "The age" if name in AGES else FILTERS[name].label)
     if "search" in values and not page.access.payloads:
         values["search_payloads"] = False
     return cast("JobFilter", values)
