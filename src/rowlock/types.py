@@ -30,6 +30,7 @@ from rowlock.model.jobs.job import ConfiguredJob
 from rowlock.model.jobs.job_options import DeclareOptions
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
+from rowlock.store.admin.causes import Cause
 from rowlock.store.admin.counts import Count
 from rowlock.store.admin.dead_rows import DeadRow, DeadRowPage, RowsResult
 from rowlock.store.admin.explain import Explanation, Reason
@@ -51,6 +52,7 @@ __all__ = [
     "Batches",
     "Bucket",
     "BulkResult",
+    "Cause",
     "ChangeOptions",
     "ConfiguredJob",
     "Count",

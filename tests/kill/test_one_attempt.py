@@ -51,6 +51,8 @@ def test_an_interrupted_job_is_dead_and_may_be_half_done(kill_kit: Any, engine: 
         table.wait(lambda _: table.one("polite").state == "dead", story=kit.story)
     if end == "deploy":
         worker.wait()
+        assert app.jobs.explain(ids["work"]).reason == "worker_gone"
+        assert not any("is running it" in app.jobs.explain(id_).sentence for id_ in ids.values())
     worker.reap()
     kit.release("working")
     table.end_leases()

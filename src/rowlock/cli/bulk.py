@@ -26,6 +26,7 @@ from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
     from rowlock.store.admin.bulk import BulkResult
+    from rowlock.store.admin.records import JobRecord
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
 Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", help=_IDS_HELP, show_default=False)]
@@ -93,7 +94,8 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
             run = partial(method, **filter) if is_by_filter else partial(method, ids[0])
 
             if not is_by_filter and verb == "cancel":  # this returns the job's new state, and no counts
-                _print_cancel_result(ids[0], run(dry_run=dry_run, database=database), dry_run=dry_run, json=json)
+                read = partial(loaded_app.jobs.get, ids[0], database=database)
+                _print_cancel_result(ids[0], run(dry_run=dry_run, database=database), read, dry_run=dry_run, json=json)
                 return
 
             _note_ages(filter)
@@ -427,10 +429,12 @@ def _print_result(
     )
 
 
-def _print_cancel_result(id: int, state: str, *, dry_run: bool, json: bool) -> None:
+def _print_cancel_result(id: int, state: str, read: Callable[[], JobRecord], *, dry_run: bool, json: bool) -> None:
     verb = "would be" if dry_run else "is"
     message = f"is running, and its worker {verb} asked to stop it" if state == "running" else f"{verb} {state}"
-    if state == "pending":
+    if state == "running" and read().worker_gone:
+        message = f"has lost its worker, and {'would' if dry_run else 'will'} be cancelled when its lease has ended"
+    elif state == "pending":
         message = f"{verb} compensating. `jobs explain` says how far it is, and whether it needs a person"
     elif state == "dead":
         message = "is dead, and its compensations have begun already. `jobs explain` says how far they are"

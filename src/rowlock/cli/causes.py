@@ -1,4 +1,4 @@
-"""List the causes of the jobs that a command would change, as the options that select each."""
+"""List the causes of the jobs that a command would change, with the options that select each."""
 
 from __future__ import annotations
 
@@ -20,19 +20,17 @@ def note_causes(causes: Sequence[Cause]) -> None:
     listed, others = causes_to_list(causes)
     if not listed:
         return
-    is_mixed = len(causes) > 1
-    output.note("Their last errors differ. To select only one, add its options:" if is_mixed else "Their last error:")
-    differing = {name for each in causes for name, _ in each.filter.items() - causes[0].filter.items()}
+    first = causes[0].filter
+    # Only these are listed as options. The command may have the others already, and it refuses a repeated one.
+    differing = {name for each in causes for name, _ in each.filter.items() - first.items()}
+    common = ", ".join(str(value) for name, value in first.items() if name not in differing and value != "None")
+    if not differing:
+        output.note(f"Their last error: {common}")
+        return
+    output.note(f"Their last errors differ{f' ({common})' if common else ''}. To select only one, add its options:")
     for cause in listed:
-        output.note(f"{cause.count:>9,}  {_options(cause, differing)}")
+        values = {name: str(value) for name, value in cause.filter.items() if name in differing}
+        options = " ".join(f"{option_name(name)}={shlex.quote(value)}" for name, value in values.items())
+        output.note(f"{cause.count:>9,}  {options}")
     if others:
         output.note(f"{others:>9,}  with other errors")
-
-
-def _options(cause: Cause, differing: set[str]) -> str:
-    """Return the options that describe a cause, and those that tell it from the others, such as its long location."""
-    names = {"error_class" if cause.error_class else "category", *differing}
-    if cause.message:
-        names.add("message")
-    values = {name: str(value) for name, value in cause.filter.items() if name in names}
-    return " ".join(f"{option_name(name)}={shlex.quote(value)}" for name, value in values.items())
