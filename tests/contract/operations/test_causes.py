@@ -90,7 +90,7 @@ def test_a_row_says_that_its_errors_differ_and_each_can_be_purged_alone(app: App
 
     [preview] = links(ada, "/failures", "Purge all")
     if name != "no_message":
-        assert re.search(f"differ 6 .*{OUTAGE}.* 2 .*{DECLINED}", ada.text(preview))
+        assert re.search(f"differ .*{OUTAGE}.* 6 jobs .*{DECLINED}.* 2 jobs", ada.text(preview))
         assert OUTAGE in ada.text("/jobs?state=dead")
     _, rare = links(ada, preview, "Only these")
     assert "Purge 2 jobs?" in ada.text(rare)
@@ -112,7 +112,7 @@ def test_each_cause_selects_exactly_its_jobs_everywhere(app: App, table: JobTabl
     for message, expected in zip(messages, ids, strict=True):
         assert list(app.jobs.purge(dry_run=True, message=message or "None").ids) == expected
 
-    purge = ("jobs", "purge", "--state", "dead", "--dry-run")
+    purge = ("jobs", "purge", "--state", "dead", "--category", "failed", "--dry-run")
     assert [each["count"] for each in cli(*purge, "--json").json["causes"]] == list(map(len, ids))
     lines = cli(*purge).err.splitlines()[1:]
     assert len(lines) == len(messages)
@@ -152,7 +152,7 @@ def test_a_large_preview_counts_the_causes_that_it_does_not_list(app: App, table
     for order in range(MAX_LISTED + 2):
         table.dead(error_summary=f"order {order}")
     text = ada.text("/change?action=purge&state=dead")
-    assert re.search(f"1,100 .*{OUTAGE}.* 3 with other errors", text)
+    assert re.search(f"{OUTAGE} 1,100 jobs .* other errors 3 jobs", text)
     assert len(app.jobs.purge(state="dead", dry_run=True).causes) == MAX_LISTED + 3
 
 

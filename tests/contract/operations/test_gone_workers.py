@@ -41,8 +41,10 @@ def test_a_job_with_a_lease_says_whether_its_worker_is_there(
     monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_: app)
     with commands(capsys, tmp_path) as cli:
         rows = cli("jobs", "list").out
+        worker_rows = cli("workers").out
         cancelled = cli("jobs", "cancel", str(id)).out
     assert ("is running" in cancelled) == (not gone)
+    assert {"left unfinished" in text for text in (worker_rows, visitor.text("/workers"))} == {gone == "silent"}
     if gone:
         assert all(gone in text for text in (page, job_list, rows))
     assert ("running" in page.replace("if a worker is running", "")) == ("running" in rows) == (gone != "exited")

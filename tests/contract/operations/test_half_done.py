@@ -12,6 +12,8 @@ import pytest
 
 from rowlock import App, Context, JobGroup
 from rowlock.errors import HandlerKilled
+from rowlock.store.admin.counts import OTHERS
+from rowlock.store.admin.failures import failure_groups
 from support.cli import Result, commands
 from support.jobtable import JobTable
 from support.live import Live
@@ -126,6 +128,15 @@ async def test_the_ancestors_of_an_interrupted_child(
     assert not app.jobs.get(ancestor.id).may_be_half_done
 
 
+def test_a_cut_list_counts_the_half_done_jobs_of_the_groups_that_it_leaves_out(table: JobTable) -> None:
+    # contract: H4, D8
+    table.dead(2, job="crashed", max_attempts=1, **CRASHED)
+    table.dead(job="killed", max_attempts=1, error_class="rowlock.errors.HandlerKilled")
+    table.dead(5, job="largest and latest")
+    groups = table.db.run(failure_groups, keep=1)
+    assert {each.job: each.half_done for each in groups} == {"largest and latest": 0, OTHERS: 3}
+
+
 def test_a_group_counts_its_half_done_jobs(
     jobs: JobGroup,
     app_factory: Callable[..., App],
@@ -134,7 +145,7 @@ def test_a_group_counts_its_half_done_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # contract: H4, O2
     app = app_factory(jobs)
-    first, _ = table.dead(2, max_attempts=1, **CRASHED)
+    first, second = table.dead(2, max_attempts=1, **CRASHED)
     table.dead(max_attempts=1, key="k", **CRASHED)
     table.add(key="k")
     table.dead(max_attempts=1, compensation="done", **CRASHED)
@@ -146,7 +157,8 @@ def test_a_group_counts_its_half_done_jobs(
     assert "2 jobs may be half done" in visitor.text("/change?action=replay&state=dead")
     assert "half done" not in visitor.text("/change?action=purge&state=dead")
 
-    for selection, count in ((["--state", "dead"], "2 jobs"), ([str(first)], "1 job")):
+    selections = (["--state", "dead"], "2 jobs"), ([str(first), str(second)], "2 jobs"), ([str(first)], "1 job")
+    for selection, count in selections:
         terminal = io.StringIO("n\n")
         monkeypatch.setattr(terminal, "isatty", lambda: True)
         monkeypatch.setattr(sys, "stdin", terminal)

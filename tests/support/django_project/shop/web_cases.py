@@ -122,6 +122,21 @@ class Permissions(TestCase):  # contract: G3, G6
         response = self.client.post(LIST, {"action": "cancel", "id": self.id}, follow=True)
         self.assertContains(response, "Cancelled 1 of 1 selected, or asked them to stop")
 
+    def test_the_list_and_a_replay_say_that_a_job_may_be_half_done(self):  # contract: H4, D3
+        self.grant("change_job")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "UPDATE rowlock_job SET state = 'dead', finished_at = created_at, attempt = 1, max_attempts = 1,"
+                " error_category = 'attempts_exhausted', error_summary = 'private-message'"
+            )
+        self.assertContains(self.client.get(LIST), "dead (may be half done)")
+        self.assertNotContains(self.client.get(LIST), "private-message")
+        self.grant("view_payload")
+        self.assertContains(self.client.get(LIST), "private-message")
+        response = self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True)
+        self.assertContains(response, "1 of the replayed jobs may be half done")
+        self.assertNotContains(self.client.get(LIST), "half done")
+
     def test_a_wrong_filter_returns_to_its_form(self):  # contract: D2
         self.grant("view_job")
         response = self.client.get(LIST, {"job": "shop.typed", "state": "ded"})
