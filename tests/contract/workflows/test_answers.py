@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import html
+import json
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 from threading import Barrier
 from typing import Any
 
@@ -17,6 +19,7 @@ from rowlock import App, Context, Signal
 from rowlock.errors import ArgumentError, InvalidState
 from rowlock.testing import TestApp
 from rowlock.types import SentSignal
+from support.cli import commands
 from support.visitor import Visitor, by_name
 
 consent = Signal[bool]("consent")
@@ -223,3 +226,24 @@ def test_a_wrong_value_returns_to_its_form(expense: Expense, typed: str, why: st
     assert (response.status_code, why in response.text) == (400, True)
     assert f'<input name="value" value="{html.escape(typed)}"' in response.text.partition('id="all-signals"')[0]
     assert not expense.t.app.steps.get(expense.id).signals
+
+
+@pytest.mark.databases("sqlite", reason="U14: only the command differs")
+def test_the_command_names_the_step_that_it_answers(  # contract: U14
+    expense: Expense, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: expense.t.app)
+    send = "jobs", "signal", str(expense.id), "consent", "true"
+    expense.start()
+    with commands(capsys, tmp_path) as cli:
+        assert "answers step 'manager'" in cli(*send, "--step", "manager").out
+        expense.t.drain()
+        assert "now waits in step 'director'" in cli(*send, "--step", "manager").sentence
+        assert json.loads(cli(*send, "--json").out) == {
+            "id": expense.id,
+            "signal": "consent",
+            "outcome": "answered",
+            "step": "director",
+        }
+        expense.t.jobs.cancel(expense.id)
+        assert "kept for a replay" in cli(*send).out

@@ -127,7 +127,7 @@ def _latest_waits(conn: Connection, id: int, names: Collection[str]) -> dict[str
 
 def outcome_of(conn: Connection, db: SqlContext, address: Address) -> SentSignal:
     """Return what will become of a signal that is sent now. Raises `InvalidState` if its question is gone."""
-    id, name, dedupe = address.id, address.name, address.dedupe
+    id, name, dedupe, _, _ = address
     question = questions(conn, db, id, [name])[name]
     earlier = select(_signal.id).where(_signal.job_id == id, _signal.name == name, _signal.dedupe == dedupe)
     if dedupe is not None and conn.scalar(earlier.limit(1)) is not None:
@@ -140,7 +140,7 @@ def outcome_of(conn: Connection, db: SqlContext, address: Address) -> SentSignal
 
 
 def _refusal(address: Address, question: Question) -> str:
-    id, name, step = address.id, address.name, address.step
+    id, name, _, step, _ = address
     if question.has_ended:
         return f"Nothing was sent, because job {id} is {question.state}. Replay it first."
     if step in {None, question.step}:
