@@ -45,7 +45,8 @@ def with_facts(conn: Connection, db: SqlContext, groups: Sequence[FailureGroup])
             "compensations": _compensations(group, sagas[_key(group)]),
         }
         if errors := compared.get(group.latest_id):
-            least, greatest = (errors.least_message, errors.least_place), (errors.last_message, errors.last_place)
+            least = (errors.least_message, errors.least_place)
+            greatest = (errors.last_message, errors.last_place)
             facts["errors_differ"] = least != greatest or (False if errors.jobs == group.count else None)
             facts["compared_error"] = least
         described.append(replace(group, **facts))
