@@ -71,7 +71,7 @@ def test_a_flag_is_true_or_false(calls: PublicCalls, database: Database) -> None
             continue
         with all_statements(database) as sent:
             for value in ("false", "yes", "", 0, 1, None):
-                if value is None and flag.name == "waiting":  # a list ignores a filter that is None
+                if value is None and flag.name in ("waiting", "failing"):  # a list ignores a filter that is None
                     continue
                 with suppress(ArgumentError):
                     flag.call(value)

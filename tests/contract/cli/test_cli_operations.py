@@ -281,6 +281,7 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
             "waiting": 0,
             "scheduled": 0,
             "estimated": False,
+            "failing": 0,
             "due": 3,
         }
     ]
