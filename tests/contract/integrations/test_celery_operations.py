@@ -147,8 +147,8 @@ def test_the_dashboard_shows_a_retry_and_leads_to_all_tries(shop: Shop, kit, ada
     kit.drain()
     first, _, retry = shop.jobs()
     listed, page = ada.text("/jobs"), ada.text(f"/jobs/{first.id}")
-    assert f'charge {first.id} retried SafeError 7, note="urgent"' in listed
-    assert f'charge {retry.id} retrying SafeError 7, note="urgent"' in listed
+    assert f'charge {first.id} retried SafeError the bank is down 7, note="urgent"' in listed
+    assert f'charge {retry.id} retrying SafeError the bank is down 7, note="urgent"' in listed
     assert result.id not in listed
     assert re.search(r"another job retries it .*the bank is down", page)
     assert not re.search("succeeded|Rerun", page)

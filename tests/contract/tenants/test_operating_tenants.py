@@ -471,7 +471,7 @@ def test_the_survey_agrees_with_the_separate_reads(app: App, ping: Any, engine: 
     assert ([each for each, _ in queues], failures) == (list(app.queues.list(states=states)), [])
     found = db.run(survey_jobs, (State.DEAD, State.BLOCKED, State.RUNNING), (State.PENDING,))
     assert [(each.queue, each.state) for each in found.counts] == [("a", "blocked"), ("a", "dead"), ("é", "dead")]
-    assert (list(found.paused), [each.count for each in found.failures]) == (["é"], [1])
+    assert (list(found.paused), [each.count for each in found.failures]) == (["é"], [2])  # one is due again
 
 
 def test_a_failure_group_stays_on_the_page_if_its_newest_job_is_purged_meanwhile(

@@ -133,7 +133,7 @@ def test_a_preview_counts_only_what_will_change(
 ) -> None:  # contract: U18
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN_JOBS", max_dry_run)
     for action, state, heading in [
-        ("replay", "dead", "Replay 5 jobs?"),
+        ("replay", "dead", "Replay 5 jobs?" if max_dry_run else "Replay up to 5 jobs?"),
         ("replay", "cancelled", "Nothing to change"),
         ("purge", "dead", "Purge 2 jobs?"),
         ("cancel", "pending", "Cancel 1 job?"),

@@ -60,6 +60,7 @@ NO_WRITES = {
     """,
     "job": "apply_async defer defer_async delay prepare published result send using wait_result",
     "jobs": "attempts counts explain failures payload result",
+    "queues": "dead_rows purge replay",  # these changes commit in chunks, and take no connection
     "retention": "plan violations",
 }
 """The public methods besides `get` and `list` that read, declare, migrate, run workers or only raise advice."""
