@@ -17,7 +17,7 @@ from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import rescue
 from rowlock.store.types import JobVersion
-from rowlock.store.workers import write_alive
+from rowlock.store.workers import write_alive, write_end
 from rowlock.types import Explanation, Reason
 from rowlock.worker.registry import JobRegistry
 from support.databases import Database
@@ -223,6 +223,24 @@ async def test_a_job_that_waits_for_sqlites_writer_is_not_called_unknown(shop: S
         shop.released["slow"].set()
         await shop.ended(job)
     assert found.reason is Reason.DUE
+
+
+@pytest.mark.parametrize(("max_attempts", "state"), [(1, "dead"), (2, "pending")])
+async def test_a_gone_workers_job_waits_for_its_lease(shop: Shop, max_attempts: int, state: str) -> None:
+    # contract: H4
+    job = shop.work.enqueue("never")
+    lease = {"claimed_by": "other:1", "lease_expires_at": datetime.now(UTC) + timedelta(hours=1)}
+    shop.change(job, **RUNNING | lease, queue="unserved", max_attempts=max_attempts)
+    shop.pretend_a_busy_worker(job)
+    shop.store.run(write_end, ["other:1"], leaves_jobs=True)
+    found = shop.why(job)
+    assert (found.reason, f"becomes {state} after its lease" in found.sentence) == (Reason.WORKER_GONE, True), found
+    async with shop.worker():
+        await shop.ended(shop.work.enqueue("later"))
+        assert shop.row(job).state == "running"
+    shop.change(job, lease_expires_at=PAST)
+    async with shop.worker():
+        await wait_until_async(lambda: shop.row(job).state == state)
 
 
 def test_each_reason_for_a_wait_is_compared_with_a_worker() -> None:
