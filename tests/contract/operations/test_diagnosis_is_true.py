@@ -234,7 +234,7 @@ async def test_a_gone_workers_job_waits_for_its_lease(shop: Shop, max_attempts: 
     shop.pretend_a_busy_worker(job)
     shop.store.run(write_end, ["other:1"], leaves_jobs=True)
     found = shop.why(job)
-    assert (found.reason, f"becomes {state} after its lease" in found.sentence) == (Reason.WORKER_GONE, True), found
+    assert (found.reason, f"it becomes {state}" in found.sentence) == (Reason.WORKER_GONE, True), found
     async with shop.worker():
         await shop.ended(shop.work.enqueue("later"))
         assert shop.row(job).state == "running"
