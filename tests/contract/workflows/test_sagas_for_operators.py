@@ -19,10 +19,10 @@ shop = pytest.fixture(open_shop)
 paid = Signal[bool]("paid")  # the page has a form only if a signal is declared
 OFFERED = {
     "asleep": {"run_now", "cancel", "update", "signal"},
-    "halted": {"replay", "compensate", "signal"},
-    "blocked": {"replay", "compensate", "signal"},
+    "halted": {"replay", "compensate"},
+    "blocked": {"replay", "compensate"},
     "shipping": {"run_now", "update", "signal"},
-    "unshipped": {"replay", "signal"},
+    "unshipped": {"replay"},
     "compensating": set[str](),
     "late refund": {"run_now", "update"},
     "stuck": {"replay"},
