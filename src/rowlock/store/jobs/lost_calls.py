@@ -83,6 +83,10 @@ def _is_same_call(call: DroppedCall, row: Any) -> bool:
         if parameters.template_values(row.payload) == wanted:
             return True
     with suppress(Exception):
-        upgraded = parameters.encode(definition.decode(row.fingerprint, row.payload))
-        return parameters.template_values(upgraded) == wanted
+        stored = definition.decode(row.fingerprint, row.payload)
+        if parameters.template_values(parameters.encode(stored)) == wanted:
+            return True
+        # Equal values can differ as JSON, such as 9.9 and 9.90, or one instant in two zones.
+        passed = definition.decode(call.request.fingerprint, call.request.payload)
+        return {**parameters.defaults, **stored} == {**parameters.defaults, **passed}
     return False

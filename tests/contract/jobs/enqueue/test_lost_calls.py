@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextvars
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from typing import Any
 
+import pydantic
 import pytest
 import sqlalchemy as sa
 
@@ -81,6 +83,37 @@ def test_a_jobs_own_call_stays_a_duplicate(t: TestApp) -> None:  # contract: E14
     index.using(key="k").enqueue(LATER, {"a": 1, "b": 2}, ["é"])
     t.drain()
     assert created == [False]
+
+
+class Note(pydantic.BaseModel):
+    id: int
+    text: str = "none"
+
+
+@pytest.mark.parametrize(
+    ("changed", "state"),
+    [
+        ({"price": Decimal("9.90")}, "succeeded"),
+        ({"price": Decimal("9.90"), "deep": False}, "succeeded"),
+        ({"at": LATER.astimezone(timezone(timedelta(hours=1)))}, "succeeded"),
+        ({"note": Note(id=1, text="none")}, "succeeded"),
+        ({"price": Decimal("9.91")}, "dead"),
+        ({"price": Decimal("9.90"), "deep": True}, "dead"),
+        ({"at": LATER.replace(tzinfo=timezone(timedelta(hours=1)))}, "dead"),
+        ({"note": Note(id=1, text="urgent")}, "dead"),
+    ],
+)
+def test_equal_arguments_are_the_same_in_any_spelling(t: TestApp, changed: Any, state: str) -> None:  # contract: E14
+    arguments: Any = {"price": Decimal("9.9"), "at": LATER, "note": Note(id=1)}
+
+    @t.app.job(name="index", max_attempts=1, timeout=30)
+    def index(price: Decimal, at: datetime, note: Note, deep: bool = False) -> None:
+        index.using(key="k").enqueue(**arguments | changed)
+
+    index.using(key="k").enqueue(**arguments)
+    t.drain()
+    [job] = t.jobs.list().items
+    assert (job.state, job.error_class) == (state, "rowlock.errors.InvalidState" if state == "dead" else None)
 
 
 class Exports:
