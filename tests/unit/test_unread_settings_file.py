@@ -88,6 +88,38 @@ def test_a_file_counts_even_if_its_variables_are_not_set(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("content", "mistake"),
+    [
+        (b"job.workers = 9\njob.pol_ms = 3", "there is no setting job.pol_ms"),
+        (b"job.workers = -1", "job.workers is -1"),
+        (b"[job", "isn't valid TOML"),
+        ("job.workers = 9".encode("utf-16"), "isn't UTF-8"),
+    ],
+)
+def test_a_rowlock_toml_counts_even_with_a_mistake(content: bytes, mistake: str, folder: Path) -> None:
+    # contract: M1
+    (folder / "rowlock.toml").write_bytes(content)
+    [problem] = problems(App("sqlite:///shop.db"))
+    assert 'Pass App(settings="rowlock.toml")' in problem
+    with pytest.raises(SettingsError, match=mistake):
+        App("sqlite:///shop.db", settings="rowlock.toml")
+
+
+def test_a_rowlock_toml_without_values_is_left_alone(folder: Path) -> None:
+    # contract: M1
+    (folder / "rowlock.toml").write_text("[job]\n# workers = 9\n")
+    assert problems(App("sqlite:///shop.db")) == []
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_file_may_begin_with_a_byte_order_mark(name: str, folder: Path) -> None:
+    # contract: M1
+    (folder / name).write_text(FILES[name], encoding="utf-8-sig")
+    assert len(problems(App("sqlite:///shop.db"))) == 1
+    assert App("sqlite:///shop.db", settings=name).settings.job.workers == 1
+
+
+@pytest.mark.parametrize(
     "content",
     [
         *(b"", b"{}", b"[]", b"null", b"\xff", b"// a comment", b'{"job": {}}', b'{"theme": "dark"}'),

@@ -14,7 +14,9 @@ from rowlock.model.settings.settings import Settings, UnreadFile, has_valid_form
 
 DEFAULT_FILE = "config/setting.json"
 """The file that `App` reads if it gets no settings. The path is relative to the working directory."""
-LIKELY_FILES = ("rowlock.toml", "config/settings.json")
+NAMED_FILE = "rowlock.toml"
+"""A file that its name gives to Rowlock, even if its content has a mistake."""
+LIKELY_FILES = (NAMED_FILE, "config/settings.json")
 """The names under which people expect a file to be read."""
 
 
@@ -49,14 +51,14 @@ def _has_default_file() -> bool:
 
 
 def _has_settings(path: str) -> bool:
-    """Return whether a file has settings of Rowlock, and nothing else. Any other file is the application's own."""
+    """Return whether a file has settings of Rowlock. Except for `NAMED_FILE`, they must all be valid."""
     if not os.path.isfile(path):  # noqa: PTH113 - `Path.is_file` raises in a directory that this user can't enter
         return False
     try:
         content = read_file(path)
     except SettingsError:
-        return False
-    return has_valid_form(content) and _has_value(content)
+        return path == NAMED_FILE
+    return (path == NAMED_FILE or has_valid_form(content)) and _has_value(content)
 
 
 def _has_value(content: object) -> bool:

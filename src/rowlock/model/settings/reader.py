@@ -247,7 +247,7 @@ def _is_line(text: str) -> bool:
 def read_file(path: str | Path) -> object:
     """Return the content of a settings file: TOML if its name ends with .toml, else JSON. Raises `SettingsError`."""
     try:
-        content = read_small_file(path)
+        content = read_small_file(path).removeprefix("\ufeff")  # some editors begin with a byte order mark
     except (OSError, ValueError) as error:
         why = "it isn't UTF-8" if isinstance(error, UnicodeDecodeError) else getattr(error, "strerror", None) or error
         raise SettingsError(f"The settings file {path} can't be read: {why}.") from None
