@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
 
 from rowlock.store.connections import engines
 from rowlock.store.connections.database import Database
@@ -82,6 +82,16 @@ def _level_of_connection(db: Database, target: Target) -> str:
     engine = engines.plain_engine(db, target)
     try:
         with translate_errors(db), engine.connect() as conn:
+            if isinstance(target, Engine):
+                _run_begin_listeners(target, conn)
             return conn.get_isolation_level()
     finally:
         engine.dispose()
+
+
+def _run_begin_listeners(given: Engine, conn: Connection) -> None:
+    """Begin as the application's engine would. Rowlock's own engines only have the listeners of its pool."""
+    try:
+        given.dispatch.begin(conn)
+    except Exception:  # noqa: BLE001 - a listener may need a request, and a worker must start without one
+        conn.rollback()

@@ -148,13 +148,32 @@ def with_driver_option(database: Database) -> sa.Engine:
     return engine_of(database, connect_args={"init_command": "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"})
 
 
-NEED_A_QUERY = {"listener", "async listener", "driver option"}
+def at_begin(engine: Any, statement: str) -> Any:
+    sa.event.listen(getattr(engine, "sync_engine", engine), "begin", lambda conn: conn.exec_driver_sql(statement))
+    return engine
+
+
+def strict_at_begin(database: Database, engine: Any) -> Any:
+    scope = "" if database.dialect == "postgresql" else "SESSION "
+    return at_begin(engine, f"SET {scope}TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+
+
+NEED_A_QUERY = {"listener", "async listener", "driver option", "begin", "async begin", "failing begin, strict"}
 TARGETS: dict[str, tuple[Callable[[Database], Any], str | None]] = {
     "argument": (lambda db: engine_of(db, "SERIALIZABLE"), "SERIALIZABLE"),
     "listener": (lambda db: with_listener(db, engine_of(db)), "SERIALIZABLE"),
     "async listener": (lambda db: with_listener(db, async_engine_of(db)), "SERIALIZABLE"),
     "driver option": (with_driver_option, "SERIALIZABLE"),
     "lowered": (lambda db: with_driver_option(db).execution_options(isolation_level="READ COMMITTED"), None),
+    "begin": (lambda db: strict_at_begin(db, engine_of(db)), "SERIALIZABLE"),
+    "async begin": (lambda db: strict_at_begin(db, async_engine_of(db)), "SERIALIZABLE"),
+    "begin, lowered": (
+        lambda db: strict_at_begin(db, engine_of(db)).execution_options(isolation_level="READ COMMITTED"),
+        None,
+    ),
+    "harmless begin": (lambda db: at_begin(engine_of(db), "SELECT 1"), None),
+    "failing begin": (lambda db: at_begin(engine_of(db), "SELECT no_such_column"), None),
+    "failing begin, strict": (lambda db: at_begin(with_driver_option(db), "SELECT no_such_column"), "SERIALIZABLE"),
     "async default": (async_engine_of, None),
     "async engine": (lambda db: async_engine_of(db, "repeatable_read"), "REPEATABLE READ"),
     "pair": (lambda db: (engine_of(db), async_engine_of(db, "SERIALIZABLE")), "SERIALIZABLE"),
