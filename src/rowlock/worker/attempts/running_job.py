@@ -26,6 +26,8 @@ class StepFlag(Enum):
     """The job is a saga, or is about to become one."""
     DECIDED = auto()
     """The handler has ended with a step's failure that counts like `Dead`, such as a `SignalTimeout`."""
+    ROLLED_BACK = auto()
+    """The handler has ended with the `Dead` of a step's transaction, whose writes are gone."""
     OUTAGE = auto()
     """An outage has aborted a transaction."""
     DISCONNECT = auto()
