@@ -8,7 +8,7 @@ import socket
 import threading
 import weakref
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from typing import Any
 
 import flask
@@ -62,6 +62,33 @@ def test_the_error_comes_once_after_the_whole_close(app: App, ping: Any, engine:
         enqueue_late(ping, session)
         session.commit()
     assert len(app.jobs.list().items) == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("enqueues_again", [False, True])
+async def test_a_commit_through_the_driver_counts(
+    app: App, ping: Any, database: Database, engine: sa.Engine, is_async: bool, enqueues_again: bool
+) -> None:  # contract: E12
+    def commit(session: Session) -> None:
+        session.connection().connection.commit()
+
+    def view() -> None:
+        with Session(engine) as session:
+            enqueue_late(ping, session)
+            commit(session)
+            if enqueues_again:
+                ping.using(session).enqueue()
+
+    async def async_view() -> None:
+        async with async_sessions(database)() as session:
+            await aenqueue_late(ping, session)
+            await session.run_sync(commit)
+            if enqueues_again:
+                await ping.using(session).aenqueue()
+
+    with raises_loss() if enqueues_again else nullcontext():
+        await (async_view() if is_async else asyncio.to_thread(view))
+    assert len((await app.jobs.alist()).items) == 1
 
 
 @ANY_DATABASE
