@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from itertools import count
 from typing import Any
@@ -115,6 +116,34 @@ def test_a_dataclass_does_not_hide_the_counters_start(app_factory: Callable[...,
     assert run(app_factory(), QueueTable(Mail, attempt_from=0, **roles), max_attempts=3) == ["a"]
 
 
+@pytest.mark.databases("postgresql", reason="Q6: only PostgreSQL keeps such a cast in a default")
+@pytest.mark.parametrize("is_declared", [False, True])
+@pytest.mark.parametrize("default", ["0::smallint", "'0'::bigint", "CAST(0 AS smallint)"])
+def test_a_counter_may_start_with_a_cast(
+    app_factory: Callable[..., App], engine: sa.Engine, default: str, is_declared: bool
+) -> None:
+    # contract: Q6
+    status = sa.Column("status", sa.Text)
+    table = mail_table(sa.Column("tries", sa.SmallInteger, server_default=sa.text(default)), status)
+    fill(engine, table, "a", status="waiting")
+    if not is_declared:
+        table = mail_table(sa.Column("tries", sa.SmallInteger), sa.Column("status", sa.Text))
+    roles = {"attempt": "tries", "status": "status", **ROLES}
+    with pytest.raises(StartRefused, match="'tries' starts at 0"):
+        run(app_factory(), QueueTable(table, **roles), max_attempts=3)
+    assert run(app_factory(), QueueTable(table, attempt_from=0, **roles), max_attempts=3) == ["a"]
+
+
+@on_sqlite
+@pytest.mark.parametrize(("default", "is_zero"), [(int, True), (sa.text("0 + 1"), False), (lambda: 1, False)])
+def test_a_counter_may_start_with_int(app: App, engine: sa.Engine, default: Any, is_zero: bool) -> None:
+    # contract: Q6
+    table = mail_table(sa.Column("tries", sa.Integer, default=default), sa.Column("status", sa.Text))
+    fill(engine, table, "a", status="waiting")
+    with pytest.raises(StartRefused, match="'tries' starts at 0") if is_zero else nullcontext():
+        assert run(app, QueueTable(table, attempt="tries", status="status", **ROLES), max_attempts=3) == ["a"]
+
+
 # --- order ------------------------------------------------------------------------------------------------------------
 
 
@@ -148,6 +177,44 @@ def test_an_order_by_the_ids_of_another_function_gets_a_warning(
     fill(engine, table := outbox(sa.String(36), default=lambda: str(uuid.uuid4())), "a")
     assert run(app, QueueTable(table, priority=priority, **{role: "customer"}, **ROLES), fifo=role == "group") == ["a"]
     assert ("random UUIDs run in a random order" in caplog.text) == (priority is None)
+
+
+def ranked(id_type: Any, id_default: Any, *counter: Any, **default: Any) -> sa.Table:
+    return mail_table(
+        sa.Column("id", id_type, primary_key=True, default=id_default),
+        sa.Column("customer", sa.Integer, default=7),
+        sa.Column("urgency", sa.Integer, *counter, **default),
+    )
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("where", ["database", "python"])
+@pytest.mark.parametrize("role", ["group", "partition"])
+def test_a_constant_priority_gives_random_ids_no_order(app: App, engine: sa.Engine, where: str, role: str) -> None:
+    # contract: Q9
+    fill(engine, ranked(sa.Uuid, uuid.uuid4, server_default="100" if where == "database" else None), "a")
+    table = ranked(sa.Uuid, uuid.uuid4, default=100 if where == "python" else None)
+    with pytest.raises(StartRefused, match=r"random UUIDs.*no constant default"):
+        run(app, QueueTable(table, priority="urgency", **{role: "customer"}, **ROLES), fifo=role == "group")
+
+
+@on_sqlite
+@pytest.mark.parametrize("is_random", [False, True])
+def test_a_constant_priority_leaves_the_order_to_the_ids(
+    app: App, engine: sa.Engine, is_random: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: Q9
+    ids = (sa.String(36), lambda: str(uuid.uuid4())) if is_random else (sa.Integer, None)
+    fill(engine, table := ranked(*ids, default=100), "a")
+    assert run(app, QueueTable(table, priority="urgency", group="customer", **ROLES), fifo=True) == ["a"]
+    assert ("random UUIDs run in a random order" in caplog.text) == is_random
+
+
+@pytest.mark.databases("postgresql", reason="Q9: only PostgreSQL has a counter beside the primary key")
+def test_a_sequence_orders_random_ids(app: App, engine: sa.Engine) -> None:
+    # contract: Q9
+    fill(engine, table := ranked(sa.Uuid, uuid.uuid4, sa.Identity()), *"abcdefgh")
+    assert run(app, QueueTable(table, priority="urgency", group="customer", **ROLES), fifo=True) == [*"abcdefgh"]
 
 
 @on_sqlite
@@ -288,3 +355,40 @@ def test_a_default_that_is_due_at_once_runs(migrated_database: Database, zone: s
 def test_the_machines_local_time_runs_if_its_session_reads_it(migrated_database: Database) -> None:
     # contract: Q13
     assert run_in_zones(migrated_database, EAST, EAST, sa.Column("run_at", ZONED, default=datetime.now)) == ["a"]
+
+
+@pytest.mark.databases("postgresql", reason="Q13: asyncpg is its driver")
+@pytest.mark.parametrize(
+    ("machine", "session", "kind", "default", "is_late"),
+    [
+        (EAST, "UTC", ZONED, datetime.now, False),
+        ("UTC", WEST, ZONED, datetime.utcnow, False),
+        (WEST, "UTC", ZONED, sa.func.now(), False),
+        (WEST, "UTC", ZONED, datetime.utcnow, True),
+        (EAST, "UTC", ZONELESS, datetime.now, True),
+    ],
+)
+async def test_asyncpg_reads_a_naive_time_in_the_machines_zone(
+    migrated_database: Database, machine: str, session: str, kind: Any, default: Any, is_late: bool
+) -> None:
+    # contract: Q13
+    table = mail_table(sa.Column("run_at", kind, default=default))
+    engine = engine_in(session, migrated_database.sync_url, "asyncpg")
+    with process_in(machine), closing(App(engine)) as app:
+        async with engine.begin() as conn:
+            await conn.run_sync(table.create)
+            await conn.execute(table.insert().values(body="a"))
+            assert await conn.scalar(sa.select(table.c.run_at > sa.func.clock_timestamp())) == is_late
+        cure = r"`func.now\(\)`" if kind is ZONED else "`lambda"
+        with (
+            pytest.raises(StartRefused, match=f"hours late. Change the default to {cure}") if is_late else nullcontext()
+        ):
+            assert await asyncio.to_thread(run, app, QueueTable(table, run_at="run_at", **ROLES)) == ["a"]
+
+
+@pytest.mark.databases("postgresql", reason="Q13: only PostgreSQL converts an aware time for a column without a zone")
+@pytest.mark.parametrize(("kind", "seen"), [(ZONED, ["a"]), (ZONELESS, [])], ids=["timestamptz", "timestamp"])
+def test_an_aware_default_needs_a_column_with_a_zone(migrated_database: Database, kind: Any, seen: list[str]) -> None:
+    # contract: Q13
+    column = sa.Column("run_at", kind, default=lambda: datetime.now(UTC))
+    assert run_in_zones(migrated_database, EAST, EAST, column) == seen

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
 
-from sqlalchemy import Column
+from sqlalchemy import ClauseElement, Column
 
 from rowlock.model.helpers.columns import resolve_column
 from rowlock.model.helpers.django_models import model_of
@@ -17,6 +18,8 @@ from rowlock.model.helpers.django_models import model_of
 NaiveClock = Enum("NaiveClock", "LOCAL UTC")
 """The zone of a function that returns the current time without a zone."""
 _CLOCKS = {"now": NaiveClock.LOCAL, "today": NaiveClock.LOCAL, "utcnow": NaiveClock.UTC}
+_SQL_INTEGER = re.compile(r"(?:cast)?[(' ]*(-?\d+)[')]*(?:(?:::| as )[\w ]+\)*)*", re.IGNORECASE)
+"""An integer with any quotes, parentheses and casts, such as `(0)::smallint`."""
 
 
 def defaults_of(table_or_model: object, column: Column[Any]) -> list[Any]:
@@ -24,6 +27,22 @@ def defaults_of(table_or_model: object, column: Column[Any]) -> list[Any]:
     declared = _declared(table_or_model, column)
     # SQLAlchemy wraps a function without parameters.
     return [inspect.unwrap(default) for default in declared if default is not None and default is not MISSING]
+
+
+def applied_defaults(table_or_model: object, column: Column[Any], live_defaults: Mapping[str, str | None]) -> list[Any]:
+    """Return the application's defaults, or else the database's. `live_defaults` has those by column name, if known."""
+    on_server = live_defaults.get(column.name, getattr(column.server_default, "arg", None))
+    return defaults_of(table_or_model, column) or [on_server]
+
+
+def constant_integer(default: object) -> int | None:
+    """Return the integer that a default always gives, or None. This misses a lambda."""
+    if default is int:
+        return 0
+    if isinstance(default, int):
+        return default
+    match = _SQL_INTEGER.fullmatch(str(default)) if isinstance(default, str | ClauseElement) else None
+    return int(match[1]) if match else None
 
 
 def naive_clocks(table_or_model: object, column: Column[Any]) -> list[NaiveClock]:

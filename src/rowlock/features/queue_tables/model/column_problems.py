@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy import ClauseElement
 
 from rowlock.features.queue_tables.model.subscription import Subscription, option_ordered_by_id
-from rowlock.model.helpers.column_defaults import defaults_of
+from rowlock.model.helpers.column_defaults import applied_defaults, constant_integer
 
 _RANDOM_SQL = re.compile(r"\b(gen_random_uuid|uuid_generate_v4|uuid_?v4)\(", re.IGNORECASE)
 
@@ -21,9 +21,7 @@ def column_problems(subscription: Subscription[Any], live_defaults: Mapping[str,
     roles = table._definition.roles
 
     def defaults(role: str) -> list[Any]:
-        column = roles[role]
-        on_server = live_defaults.get(column.name, getattr(column.server_default, "arg", None))
-        return defaults_of(table.model, column) or [on_server]
+        return applied_defaults(table.model, roles[role], live_defaults)
 
     if "attempt" not in roles and (subscription.max_attempts or 1) > 1:
         yield (
@@ -32,18 +30,13 @@ def column_problems(subscription: Subscription[Any], live_defaults: Mapping[str,
         )
     other_start = 1 - table.attempt_from
     is_limited = "attempt" in roles and subscription.max_attempts is not None
-    if is_limited and any(_is_number(each, other_start) for each in defaults("attempt")):
+    if is_limited and other_start in map(constant_integer, defaults("attempt")):
         yield (
             f"column {roles['attempt'].name!r} starts at {other_start}, but attempt_from is {table.attempt_from}, so "
             f"max_attempts would be off by one. Set attempt_from={other_start} in the QueueTable."
         )
-    if (option := option_ordered_by_id(subscription)) and any(map(_is_random_uuid, defaults("id"))):
+    if (option := option_ordered_by_id(subscription, live_defaults)) and any(map(_is_random_uuid, defaults("id"))):
         yield _random_order(option, roles["group" if subscription.fifo else "partition"].name)
-
-
-def _is_number(default: object, number: int) -> bool:
-    is_constant = isinstance(default, int | str | ClauseElement)
-    return is_constant and str(default).strip("(')") == str(number)
 
 
 def _is_random_uuid(default: object) -> bool:
@@ -55,6 +48,6 @@ def _is_random_uuid(default: object) -> bool:
 def _random_order(option: str, column: str) -> str:
     return (
         f"{option} runs rows in the order of their ids, which are random UUIDs. Set priority= in the QueueTable to a "
-        f'column that counts up. If the rows must only take turns, use claim=AdvisoryLock("{{{column}}}") instead of '
-        f"{option}."
+        "column that counts up, and has no constant default. If the rows must only take turns, use "
+        f'claim=AdvisoryLock("{{{column}}}") instead of {option}.'
     )
