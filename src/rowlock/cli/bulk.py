@@ -14,7 +14,7 @@ from rowlock.cli import output
 from rowlock.cli.causes import note_causes
 from rowlock.cli.confirmation import progress_reporter, require_terminal
 from rowlock.cli.error_exit import CommandError, exit_on_error
-from rowlock.cli.job_ids import change_each, parse_ids_and_app
+from rowlock.cli.job_ids import change_each, parse_ids_and_app, unless_ended_since
 from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
@@ -262,18 +262,21 @@ def _change_several(
     json: bool,
 ) -> None:
     """Change several jobs of one schema by their ids, and print the result. Exit with 1 if any is refused."""
-    [name] = scope.databases
+    from rowlock.store.sql_context import database_now
+
+    [(name, db)] = scope.databases.items()
     run = partial(method, database=name)
     if yes and not dry_run:
         result = change_each(run, ids)
     else:
+        previewed_at = db.run(database_now)
         result = change_each(partial(run, dry_run=True), ids)
         allowed = result.ids
         if allowed and verb in {"replay", "rerun"}:  # only one dry run for all finds those that share a key
             result = run(ids=allowed, dry_run=True)
         if allowed and not dry_run:
             _confirm(scope, verb, participle, {name: result})
-            result = change_each(run, allowed)
+            result = change_each(unless_ended_since(db, previewed_at, run), allowed)
     skipped_ids = sorted({*ids} - {*result.ids})
     _print_result(scope, {name: result}, participle, dry_run=dry_run, json=json, skipped_ids=skipped_ids)
     if skipped_ids:
@@ -303,6 +306,9 @@ def _confirm_and_change(
     scope: Scope, run: Callable[..., BulkResult], limit: int | None, verb: str, participle: str
 ) -> dict[str, BulkResult]:
     """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
+    from rowlock.store.sql_context import database_now
+
+    times = scope.read(database_now)
     plans = _change_each_schema(scope, partial(run, dry_run=True), limit, None)
     counts = {name: each.count for name, each in plans.items() if each.count}
     if verb == "cancel":
@@ -311,10 +317,11 @@ def _confirm_and_change(
         _confirm(scope, verb, participle, plans)
 
     def change(name: str) -> BulkResult:
-        changed = run(
-            ids=plans[name].ids, database=name, progress=progress_reporter(f"jobs {participle}", counts[name])
-        )
         plan = plans[name]
+        progress = progress_reporter(f"jobs {participle}", plan.count)
+        changed = run(ids=plan.ids, database=name, progress=progress, previewed_at=times[name])
+        if skipped := plan.count - changed.count - changed.conflicts - changed.refused:
+            output.note(f"Skipped {pluralize(skipped, 'job')} that changed since the preview.")
         return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
 
     return {name: each for name, each in plans.items() if not each.count} | scope.each(change, counts)

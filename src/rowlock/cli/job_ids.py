@@ -13,8 +13,11 @@ from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.model.helpers.validation import parsed_job_id, short_repr
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from rowlock.model.attempts.settlement import State
     from rowlock.store.admin.bulk import BulkResult
+    from rowlock.store.connections.database import Database
 
 
 def parse_ids_and_app(first: Sequence[str] | None, last: str | None) -> tuple[list[int], str | None]:
@@ -56,3 +59,20 @@ def change_each(change: Callable[[int], BulkResult | State], ids: Sequence[int])
             results[id] = result if isinstance(result, BulkResult) else BulkResult(1, 0)  # a cancel returns a state
     total = sum_results({str(id): each for id, each in results.items()})
     return replace(total, ids=tuple(results), new_ids=tuple(id for each in results.values() for id in each.new_ids))
+
+
+def unless_ended_since(
+    db: Database, previewed_at: datetime, change: Callable[[int], BulkResult | State]
+) -> Callable[[int], BulkResult | State]:
+    """Return a change that refuses a job that has ended after the preview, which hasn't shown how it ended."""
+    from rowlock.store.admin import records
+
+    def checked_change(id: int) -> BulkResult | State:
+        job = db.run(records.get, id)
+        if job.finished_at is not None and job.finished_at > previewed_at:
+            raise InvalidState(
+                f"Job {id} has ended since the preview, and is now {job.state}. Check it, and try again."
+            )
+        return change(id)
+
+    return checked_change

@@ -7,7 +7,9 @@ import re
 import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterable, Mapping
+from datetime import datetime
 from itertools import accumulate, pairwise
+from typing import Annotated
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -51,6 +53,19 @@ def unpack_texts(packed: str, max_ids: int) -> list[str]:
     if len(ids) > max_ids:
         raise _damaged_error()
     return ids
+
+
+def pack_times(times: Mapping[str, datetime]) -> str:
+    """Encode the time of a preview in each declared database, since their clocks can differ."""
+    return _compress(msgspec.json.encode(times).decode())
+
+
+def unpack_times(packed: str) -> dict[str, datetime]:
+    """Decode the result of `pack_times`. Raises HTTPException (400) if it is corrupt."""
+    try:
+        return msgspec.json.decode(_decompress(packed), type=dict[str, Annotated[datetime, msgspec.Meta(tz=True)]])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise _damaged_error() from None
 
 
 def _compress(text: str) -> str:

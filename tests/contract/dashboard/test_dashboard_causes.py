@@ -227,3 +227,38 @@ def test_errors_can_differ_only_between_schemas(app: App, table: JobTable) -> No
     [mixed] = sum_failures({"acme": acme, "globex": app.jobs.failures()})
     assert (alike.errors_differ, mixed.errors_differ) == (False, True)
     assert mixed.compensations == {None, "done"}
+
+
+def die_again(table: JobTable, id: int) -> None:
+    """Change a job as if somebody had replayed it, and it had died of another cause."""
+    table.change(id, error_summary=OUTAGE, finished_at=table.now())
+
+
+@pytest.mark.parametrize("action", ["purge", "replay", "compensate"])
+def test_a_button_skips_the_jobs_that_have_died_again_since_its_preview(
+    table: JobTable, ada: Visitor, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:  # contract: D2
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED_JOBS", 2 if action == "purge" else 3)
+    first, _, last = table.dead(
+        3, error_summary=DECLINED, compensation="outstanding" if action == "compensate" else None
+    )
+    response = ada.get(f"/change?action={action}&state=dead")
+    die_again(table, first)
+    die_again(table, last)
+    while response.status_code == 200:  # the purge takes two requests
+        [form] = [each for each in targets_in("/change", response.text) if "previewed" in dict(each.fields)]
+        response = ada.post("/change", **dict(form.fields))
+    assert "Skipped 2 jobs that changed since the preview" in ada.text_after(response)
+    assert [row.id for row in table.rows() if row.state == "dead"] == [first, last]
+
+
+@pytest.mark.parametrize("by_ids", [False, True])
+def test_a_command_skips_the_jobs_that_die_again_while_it_asks(
+    app: App, table: JobTable, cli: Cli, monkeypatch: pytest.MonkeyPatch, by_ids: bool
+) -> None:  # contract: O2
+    ids = table.dead(2, error_summary=DECLINED)
+    monkeypatch.setattr("rowlock.cli.bulk.require_terminal", lambda _: None)
+    monkeypatch.setattr("rowlock.cli.output.confirm", lambda _: die_again(table, ids[0]))
+    result = cli("jobs", "purge", *(map(str, ids) if by_ids else ("--state", "dead")))
+    assert remaining(app) == ids[:1]
+    assert "since the preview" in result.err
