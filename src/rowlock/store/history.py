@@ -45,7 +45,7 @@ class Period(NamedTuple):
 
 
 class Counters(NamedTuple):
-    """Attempt totals. `run_us` is the total run time of `runs` attempts, `wait_ms` the total wait of `claims` jobs."""
+    """Attempt totals. `run_us` is the total run time of `runs` attempts, and `claims` counts all starts."""
 
     succeeded: int = 0
     failed: int = 0
@@ -53,7 +53,7 @@ class Counters(NamedTuple):
     run_us: int = 0
     claims: int = 0
     wait_ms: int = 0
-    """The sum of the waits, in ms. In microseconds, a million waits of three hours would exceed `MAX_COUNTER`."""
+    """The sum of the known waits, in ms. In microseconds, a million waits of three hours would exceed `MAX_COUNTER`."""
     run_bins: tuple[int, ...] = _NO_BINS
     """The number of run times in each bin of `model/helpers/percentiles.py`."""
     wait_bins: tuple[int, ...] = _NO_BINS
@@ -81,7 +81,7 @@ class Counters(NamedTuple):
         return percentile(self.run_bins, self.run_us, percent)
 
     def waiting_time(self, percent: int) -> timedelta | None:
-        """Estimate a percentile of the time from due to claimed. Return None if nothing was claimed."""
+        """Estimate a percentile of the time from due to claimed. Return None if no wait is known."""
         return percentile(self.wait_bins, self.wait_ms * 1000, percent)
 
 

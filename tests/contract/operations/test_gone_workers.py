@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
 
-from rowlock import App
+from rowlock import App, JobGroup
+from rowlock.store import schema
 from rowlock.store.workers import write_alive, write_end
 from support.cli import commands
 from support.databases import Database
 from support.jobtable import JobTable
 from support.visitor import Visitor, by_name
+from support.waiting import wait_until
 
 
 @pytest.mark.parametrize("gone", ["exited", "silent", None])
@@ -48,3 +52,68 @@ def test_a_job_with_a_lease_says_whether_its_worker_is_there(
     if gone:
         assert all(gone in text for text in (page, job_list, rows))
     assert ("running" in page.replace("if a worker is running", "")) == ("running" in rows) == (gone != "exited")
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("since_then", ["nothing", "a heartbeat", "another lease"])
+def test_an_expired_lease_shows_a_killed_worker_before_its_heartbeat_does(
+    app_factory: Callable[..., App], database: Database, since_then: str
+) -> None:  # contract: H4, H7
+    app = app_factory()
+    with JobTable(database, real_time=True) as table:
+        [(id, *_)] = table.running(lease=timedelta(seconds=-5), claimed_by="w1")
+        table.db.run(write_alive, "w1", "1", {"default": 2})
+        if since_then != "a heartbeat":
+            backdate = schema.worker.update().values(seen_at=datetime.now(UTC) - timedelta(seconds=20))
+            table.db.run(lambda conn, _db: conn.execute(backdate).rowcount)
+        if since_then == "another lease":
+            table.running(lease=timedelta(hours=1), claimed_by="w1", job="b")
+        is_silent = since_then == "nothing" and table.db.dialect.has_server
+    visitor = Visitor(app.dashboard(authorize=by_name))
+    assert (app.jobs.get(id).worker_gone, app.jobs.explain(id).reason) == ("silent", "lease_expired")
+    assert "w1 is silent" in visitor.text("/jobs?state=running&job=a")
+    assert "its worker is silent" in visitor.text(f"/jobs/{id}")
+    assert [each.is_alive for each in app.workers.list()] == [not is_silent]
+    assert ("left unfinished" in visitor.text("/workers")) == is_silent
+    assert ("No worker is running" in visitor.text("/")) == is_silent
+
+
+@pytest.mark.sql
+def test_a_running_job_can_be_read_before_the_migration_of_the_worker_table(
+    app_factory: Callable[..., App], table: JobTable
+) -> None:  # contract: H4
+    app = app_factory()
+    [(id, *_)] = table.running(claimed_by="w1")
+    statements: list[str] = []
+    engine = app.databases["default"].engine()
+    sa.event.listen(engine, "before_cursor_execute", lambda _conn, _cursor, sql, *_: statements.append(sql))
+    assert app.jobs.get(id) == app.jobs.list().items[0]
+    assert ["running_rows" in sql for sql in statements if "rowlock_worker" in sql] == [False, False]
+
+
+def test_a_worker_stays_alive_when_another_worker_of_its_process_ends(
+    app_factory: Callable[..., App],
+) -> None:  # contract: H4, H7
+    exports, mails = JobGroup(), JobGroup()
+    may_end: list[None] = []
+
+    @exports.job(name="export", max_attempts=1, timeout=300)
+    async def export() -> None:
+        while not may_end:  # noqa: ASYNC110 - another thread sets it
+            await asyncio.sleep(0.01)
+
+    @mails.job(name="mail", queue="mail", max_attempts=1, timeout=300)
+    def mail() -> None: ...
+
+    app, other = app_factory(exports), app_factory(mails)
+    job = export.enqueue()
+    mail.enqueue()
+    with app.worker_thread():
+        try:
+            wait_until(lambda: app.jobs.get(job.id).state == "running")
+            other.run_burst()
+            assert app.jobs.explain(job.id).reason == "running"
+            wait_until(lambda: [set(each.queues) for each in app.workers.list()] == [{"default"}])
+        finally:
+            may_end.append(None)
+    assert app.workers.list() == ()

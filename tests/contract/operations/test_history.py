@@ -166,3 +166,24 @@ async def test_queue_tables_have_a_history(app_factory: Callable[..., App], data
         await mail.until_empty()
     [found] = live.store.run(read_totals, HOUR)
     assert (found.succeeded, found.failed, found.counters.runs) == (2, 1, 3)
+
+
+@pytest.mark.parametrize("has_column", [True, False])
+async def test_a_row_without_run_at_has_no_waiting_time(
+    live_factory: Callable[..., Live], form: str, has_column: bool
+) -> None:  # contract: D6, H2
+    live = live_factory()
+    mail = Queue(live, form, *(["run_at"] if has_column else []))
+
+    @mail.subscribe()
+    async def send(body: str) -> None: ...
+
+    mail.add("a", "b", "c")
+    if has_column:
+        mail.add("late", run_at=datetime.now(UTC) - timedelta(hours=1))
+    async with live.worker():
+        await mail.until_empty()
+    [(_, _, counters)] = live.store.run(read_totals, HOUR, bins=True)
+    assert (counters.claims, sum(counters.wait_bins)) == (3 + has_column, has_column)
+    assert [each.seconds for each in live.events_of("claimed")].count(None) == 3
+    assert counters.waiting_time(50) > timedelta(minutes=59) if has_column else counters.waiting_time(50) is None

@@ -157,5 +157,6 @@ def sum_workers(by_schema: Mapping[str, Iterable[WorkerInfo]]) -> list[WorkerInf
         queues = {queue: slots for each in workers for queue, slots in each.queues.items()}
         # A database's schemas share one heartbeat, so this can't add them up.
         hung = {name: count for each in workers for name, count in each.hung.items()}
-        sums.append(replace(max(workers, key=attrgetter("seen_at")), queues=queues, running=dict(running), hung=hung))
+        latest = max(workers, key=lambda each: (each.seen_at, not each.is_alive))  # one schema may show that it died
+        sums.append(replace(latest, queues=queues, running=dict(running), hung=hung))
     return sorted(sums, key=attrgetter("name"))

@@ -12,8 +12,8 @@ from rowlock.worker.attempts.attempt import Attempt, CauseOfDeath
 from rowlock.worker.monitoring.events import Event
 
 
-def claimed(attempt: Attempt, waited_s: float) -> None:
-    """Report a record that is about to start, after it has waited this long for a worker."""
+def claimed(attempt: Attempt, waited_s: float | None) -> None:
+    """Report a record that is about to start, after it has waited this long for a worker, if that is known."""
     attempt.series.count_claimed(waited_s)
     if attempt.owner.resources.emits_claimed:
         _emit("claimed", attempt, seconds=waited_s, state="running")

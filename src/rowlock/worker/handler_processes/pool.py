@@ -84,7 +84,7 @@ class ProcessPool:
         while self._idle:
             process = self._idle.pop()
             # Under a backlog, the reply to the previous call is as good as a ping, and saves half of the messages.
-            if monotonic() - process.replied_at < min(attempt.record.waited, FRESH_S) or await process.ping():
+            if monotonic() - process.replied_at < min(attempt.record.waited or 0.0, FRESH_S) or await process.ping():
                 return process
             self._end(process)
         if self._guard is None or self._guard.has_ended():

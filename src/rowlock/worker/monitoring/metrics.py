@@ -128,10 +128,11 @@ class Series:
         self.enqueued += created
         self.duplicates += duplicates
 
-    def count_claimed(self, waited_s: float) -> None:
-        """Count a claimed job, and how long it waited."""
+    def count_claimed(self, waited_s: float | None) -> None:
+        """Count a claimed job, and how long it waited, if that is known."""
         self.claimed += 1
-        self.latency.observe(waited_s)
+        if waited_s is not None:
+            self.latency.observe(waited_s)
 
     def count_settled(self, outcome: str, *, has_error: bool = False) -> None:
         """Count a settled attempt."""
