@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from threading import Barrier
 from typing import Any
@@ -17,6 +18,7 @@ from sqlalchemy import create_engine, text
 
 from rowlock import App, Context, Signal
 from rowlock.errors import ArgumentError, InvalidState
+from rowlock.features.steps import sql
 from rowlock.testing import TestApp
 from rowlock.types import SentSignal
 from support.cli import commands
@@ -98,6 +100,24 @@ def test_a_signal_for_a_step_answers_no_other(expense: Expense) -> None:  # cont
         expense.signal("true", step="director")
     expense.t.drain()
     assert (expense.answers, len(expense.t.app.audit.list().items)) == ({"manager": False}, 1)
+
+
+def test_an_accepted_answer_is_in_time_even_if_its_insert_is_late(
+    expense: Expense, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: U14
+    send = sql.send
+
+    def send_after_the_timeout(*arguments: Any) -> None:
+        expense.t.advance("2s")
+        send(*arguments)
+
+    expense.start()
+    expense.t.advance(timedelta(days=1, seconds=-1))
+    with monkeypatch.context() as patch:
+        patch.setattr(sql, "send", send_after_the_timeout)
+        assert expense.signal("true", step="manager") == SentSignal("answered", "manager")
+    expense.t.drain()
+    assert expense.answers == {"manager": True}
 
 
 def test_a_signal_without_a_step_says_what_has_become_of_it(expense: Expense) -> None:  # contract: U14

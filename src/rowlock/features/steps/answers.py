@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from datetime import datetime
 from hashlib import sha256
 from typing import Any, Literal, NamedTuple
 
@@ -97,7 +98,9 @@ def lock_job(conn: Connection, id: int) -> None:
     conn.execute(select(_job.id).where(_job.id == id).with_for_update())
 
 
-def questions(conn: Connection, db: SqlContext, id: int, names: Collection[str]) -> dict[str, Question]:
+def questions(
+    conn: Connection, db: SqlContext, id: int, names: Collection[str], now: datetime | None = None
+) -> dict[str, Question]:
     """Return where a job stands with each of these signals. Raises `NotFound`."""
     # The signals come first. If a wait takes its answer between the two reads, it then doesn't look unanswered.
     unread = {row.name: row.id for row in fetch(conn, _NEWEST_UNREAD, {"id": id, "names": list(names)})}
@@ -106,7 +109,7 @@ def questions(conn: Connection, db: SqlContext, id: int, names: Collection[str])
         raise no_record(db, id)
     state = State(job.state)
     is_active = state in {State.PENDING, State.RUNNING}
-    now = database_now(conn, db)
+    now = now or database_now(conn, db)
 
     def question(name: str) -> Question:
         wait = waits.get(name)
@@ -125,10 +128,10 @@ def _latest_waits(conn: Connection, id: int, names: Collection[str]) -> dict[str
     return {row.signal_name: row for row in fetch(conn, waits.order_by(_s.number))}
 
 
-def outcome_of(conn: Connection, db: SqlContext, address: Address) -> SentSignal:
-    """Return what will become of a signal that is sent now. Raises `InvalidState` if its question is gone."""
+def outcome_of(conn: Connection, db: SqlContext, address: Address, now: datetime) -> SentSignal:
+    """Return what will become of a signal that is sent at `now`. Raises `InvalidState` if its question is gone."""
     id, name, dedupe, _, _ = address
-    question = questions(conn, db, id, [name])[name]
+    question = questions(conn, db, id, [name], now)[name]
     earlier = select(_signal.id).where(_signal.job_id == id, _signal.name == name, _signal.dedupe == dedupe)
     if dedupe is not None and conn.scalar(earlier.limit(1)) is not None:
         return SentSignal("repeated")
