@@ -131,10 +131,44 @@ async def test_a_row_is_failing_while_it_is_due_again(live_factory: Callable[...
     mail.add(*map(str, range(20)), attempt=1, run_at=ago(seconds=5))
     async with live.worker():
         await wait_until_async(lambda: len(calls) == 13 and len(live.events_of("settled")) == 12)
+        await wait_until_async(lambda: [each.running_rows for each in live.app.workers.list()] == [{"mail": 1}])
         await asyncio.to_thread(check_outage)
         is_over.set()
         await mail.until(lambda rows: not rows)
     assert failing_gauge(live.app) == 0
+
+
+async def test_a_row_is_failing_while_it_runs_again(live: Live, form: str) -> None:
+    # contract: O8
+    mail = Queue(live, form, "attempt", "run_at")
+    has_started = asyncio.Event()
+    is_over = asyncio.Event()
+
+    @mail.subscribe()
+    async def send() -> None:
+        has_started.set()
+        await is_over.wait()
+
+    mail.add("failed once", attempt=2, run_at=ago(seconds=5))
+    async with live.worker():
+        await wait_until_async(has_started.is_set)
+        [queue] = await asyncio.to_thread(live.app.queues.list)
+        is_over.set()
+    assert queue.failing == 1
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize(("running", "is_alive", "failing"), [(0, True, 8), (3, True, 5), (3, False, 8)])
+def test_only_running_rows_are_taken_for_first_attempts(live: Live, running: int, is_alive: bool, failing: int) -> None:
+    # contract: O8
+    mail = Queue(live, "advisory", "attempt", "run_at")
+
+    @mail.subscribe()
+    def send() -> None: ...
+
+    mail.add(*"abcdefgh", attempt=2, run_at=ago(seconds=5))
+    live.store.run(write_alive, "host:1", "1", {"mail": 8}, hangs=not is_alive, running_rows={"mail": running})
+    assert [queue.failing for queue in live.app.queues.list()] == [failing]
 
 
 async def test_rows_without_an_attempt_column_report_their_first_failure_early(
