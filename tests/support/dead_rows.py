@@ -57,3 +57,15 @@ class Mail(Queue):
 
 def audited(live: Live) -> list[tuple[Any, ...]]:
     return [(each.action, each.count, each.by, each.detail) for each in reversed(live.app.audit.list().items)]
+
+
+def without_a_key(live: Live) -> tuple[Queue, sa.Table]:
+    """Return a subscription's table, and its dead-letter table, which can have an id several times."""
+    mail = Queue(live, "lease", "attempt")
+    columns = [sa.Column(each.name, each.type) for each in mail.table.c]
+    letters = mail.make(sa.Table("failed_mail", mail.metadata, *columns, sa.Column("note", sa.Text)))
+
+    @mail.subscribe(max_attempts=1, dead_letter=letters)
+    def send() -> None: ...
+
+    return mail, letters

@@ -61,8 +61,10 @@ def dead(
     cursor = None if page.next is None else id_text(page.next)
     if json:
         items = [{"id": id_text(row.id), "run_at": row.run_at, "payload": row.payload} for row in page.items]
-        output.document({"items": items, "next": cursor, "table": page.table})
+        output.document({"items": items, "next": cursor, "table": page.table, "warning": page.warning})
         return
+    if page and page.warning:
+        output.note(page.warning)
     columns = ("id", "last due", "payload") if payload else ("id", "last due")
     rows = [(id_text(row.id), output.instant(row.run_at), row.payload or "") for row in page.items]
     output.table(columns, [row[: len(columns)] for row in rows])
@@ -150,5 +152,6 @@ def _print_result(result: RowsResult, participle: str, *, dry_run: bool, json: b
     from rowlock.store.admin.dead_rows import skip_notices
 
     summary = f"{pluralize(result.count, 'row')} {'would be ' if dry_run else ''}{participle}."
-    counts = {name: getattr(result, name) for name in ("count", "conflicts", "held", "referenced", "not_dead")}
+    names = ("count", "conflicts", "held", "referenced", "not_dead", "repeated")
+    counts = {name: getattr(result, name) for name in names}
     output.answer(" ".join([summary, *skip_notices(result)]), counts | {"dry_run": dry_run}, json=json)

@@ -43,6 +43,7 @@ def test_the_list_has_pages_and_shows_payloads_only_on_request(cli: Cli, mail: M
         "items": [{"id": str(second), "run_at": None, "payload": "other"}],
         "next": None,
         "table": "failed_mail",
+        "warning": None,
     }
     shown = cli("queues", "dead", "mail", "--payload").out
     assert "secret" in shown
@@ -69,6 +70,7 @@ def test_a_change_has_a_preview_and_is_audited(cli: Cli, mail: Mail, live: Live,
         "held": 0,
         "referenced": {},
         "not_dead": 0,
+        "repeated": 0,
         "dry_run": False,
     }
     assert (mail.dead(), mail.bodies()) == (["d"], list("abc") if verb == "replay" else [])
@@ -105,3 +107,19 @@ def test_the_status_names_the_command_that_lists_the_rows(cli: Cli, mail: Mail) 
     [id_] = mail.add_dead("a")
     [hint] = re.findall(r"\$ rowlock (queues .*)", cli("status").out)
     assert str(id_) in cli(*shlex.split(hint)).out
+
+
+@pytest.mark.databases("sqlite", reason="Q16: only the messages differ")
+def test_the_list_and_the_preview_warn_of_rows_of_another_subscription(cli: Cli, live: Live) -> None:  # contract: Q16
+    mail = Mail(live, "lease", "group")
+
+    @mail.subscribe(group="failed")
+    def post() -> None: ...
+
+    [id_] = mail.add_dead("a")
+    warning = "also wait for 'mail/failed'"
+    assert warning in cli("queues", "dead", "mail/new").err
+    assert warning in cli("queues", "dead", "mail/new", "--json").json["warning"]
+    assert warning in cli("queues", "purge", "mail/new", "--yes").sentence
+    assert warning in cli("queues", "purge", "mail/new", "--id", str(id_), "--dry-run").err
+    assert mail.dead() == ["a"]

@@ -11,8 +11,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock.web.pages import dead_rows
-from support.dead_rows import PLACES, Mail, audited
+from support.dead_rows import PLACES, Mail, audited, without_a_key
 from support.live import Live
+from support.queue_tables import Queue
 from support.visitor import ADA, EVE, Visitor, by_name
 
 only_pages = pytest.mark.databases("sqlite", reason="Q16: only the pages differ")
@@ -132,3 +133,33 @@ def test_a_form_without_its_rows_changes_nothing(live: Live, ada: Visitor) -> No
     for fields in ({}, {"previewed": ""}, {"previewed": "abcd"}):
         assert ada.post("/rows?queue=mail", action="purge", **fields).status_code == 400
     assert mail.dead() == ["a"]
+
+
+@only_pages
+def test_a_purge_leaves_out_an_id_that_died_again_after_the_preview(live: Live, ada: Visitor) -> None:  # contract: Q16
+    mail, letters = without_a_key(live)
+    mail.add("spam", table=letters, id=1)
+    form = form_of(ada, "/rows/change?queue=mail&action=purge")
+    mail.add("invoice", table=letters, id=1)
+    assert "0 rows purged. Left out: 2 rows with an id that died more than once." in ada.text_after(ada.post(**form))
+    both = "/rows/change?queue=mail&action=purge&chosen=yes&id=1&id=1"
+    assert "2 rows purged." in ada.text_after(ada.post(**form_of(ada, both)))
+
+
+@only_pages
+def test_a_shared_dead_letter_has_a_warning_and_no_buttons_for_all_rows(live: Live, ada: Visitor) -> None:
+    # contract: Q16
+    mail = Mail(live, "lease", "table")
+    sms = Queue(live, "lease", "attempt", "run_at", name="sms")
+
+    @sms.subscribe(max_attempts=1, dead_letter=mail.dead_table)
+    def send_sms() -> None: ...
+
+    id_, _ = mail.add_dead("an sms", "another")
+    preview = ada.text(f"/rows/change?queue=mail&action=replay&chosen=yes&id={id_}")
+    for text in (ada.text("/rows?queue=mail"), preview):
+        assert "may have died in 'sms'" in text
+    assert "The handler of 'mail' runs them, wherever they came from." in preview
+    assert "back to" not in preview
+    for path in ("/failures", "/rows?queue=mail"):
+        assert 'href="/rows/change' not in ada.get(path).text

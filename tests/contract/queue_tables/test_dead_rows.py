@@ -14,10 +14,10 @@ import sqlalchemy as sa
 
 from rowlock import AdvisoryLock, Dead, Lease, Lifecycle, QueueTable, Retention
 from rowlock.errors import ArgumentError, DatabaseError, InvalidState, NotFound
-from rowlock.features.queue_tables.sql import dead_rows
+from rowlock.features.queue_tables.sql import dead_row_changes, dead_rows
 from rowlock.store.admin.dead_rows import id_text
 from rowlock.types import RowsResult
-from support.dead_rows import PLACES, Mail, audited
+from support.dead_rows import PLACES, Mail, audited, without_a_key
 from support.live import Live
 from support.queue_tables import WHOLE_SECONDS, Queue, SteppedWorker, claim_of
 from support.waiting import wait_until_async
@@ -233,16 +233,54 @@ def test_a_taken_id_or_unique_value_keeps_only_its_row_dead(live: Live) -> None:
 
 def test_an_id_that_died_twice_is_counted_twice_and_not_doubled(live: Live) -> None:
     # contract: Q16
-    mail = Queue(live, "lease", "attempt")
-    columns = [sa.Column(each.name, each.type) for each in mail.table.c]
-    letters = mail.make(sa.Table("failed_mail", mail.metadata, *columns, sa.Column("note", sa.Text)))
-    mail.subscribe(max_attempts=1, dead_letter=letters)(idle)
+    mail, letters = without_a_key(live)
     mail.add("old", "new", table=letters, id=1)
     mail.add("alone", table=letters, id=2, note="only here")
     assert len(live.app.queues.dead_rows("mail", limit=1).items) == 2
-    assert live.app.queues.replay("mail") == RowsResult(1, conflicts=2)
+    assert live.app.queues.replay("mail") == RowsResult(1, repeated=2)
     assert live.app.queues.purge("mail", dry_run=True) == live.app.queues.purge("mail") == RowsResult(2)
     assert (mail.bodies(), mail.bodies(letters)) == (["alone"], [])
+
+
+def test_a_purge_takes_no_more_rows_with_an_id_than_were_chosen(live: Live) -> None:
+    # contract: Q16
+    mail, letters = without_a_key(live)
+    purge = live.app.queues.purge
+    mail.add("spam", table=letters, id=1)
+    plan = purge("mail", dry_run=True)
+    mail.add("invoice", table=letters, id=1)
+    assert purge("mail", ids=plan.ids).count == 0
+    assert purge("mail", ids=plan.ids) == RowsResult(0, repeated=2)
+    assert purge("mail", ids=purge("mail", dry_run=True).ids) == RowsResult(2)
+    assert mail.bodies(letters) == []
+
+
+@pytest.mark.parametrize(("limit", "ids", "repeated"), [(1, (2,), 2), (2, (1, 1), 0), (3, (1, 1, 2), 0)])
+def test_a_repeated_id_stays_within_the_limit(live: Live, limit: int, ids: tuple[int, ...], repeated: int) -> None:
+    # contract: Q16
+    mail, letters = without_a_key(live)
+    for id_ in (1, 1, 2, 3):
+        mail.add("a", table=letters, id=id_)
+    for dry_run in (True, False):
+        result = live.app.queues.purge("mail", limit=limit, dry_run=dry_run)
+        assert result.ids == ids
+        assert result == RowsResult(limit, repeated=repeated)
+    assert len(mail.bodies(letters)) == 4 - limit
+
+
+def test_a_purge_is_undone_if_it_meets_a_row_that_it_did_not_count(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: Q16
+    mail, letters = without_a_key(live)
+    mail.add("spam", table=letters, id=1)
+    delete = dead_row_changes.delete
+
+    def delete_after_another_death(conn: sa.Connection, *arguments: Any) -> Any:
+        conn.execute(letters.insert().values(id=1, body="invoice"))
+        return delete(conn, *arguments)
+
+    monkeypatch.setattr(dead_row_changes, "delete", delete_after_another_death)
+    assert not live.app.queues.purge("mail")
+    assert "spam" in mail.bodies(letters)
 
 
 @pytest.mark.databases("postgresql", "sqlite", reason="Q16: MySQL's triggers can't skip a row")
@@ -317,7 +355,22 @@ def test_a_shared_dead_letter_needs_ids(live: Live) -> None:
     for change in (mail.queues.replay, mail.queues.purge):
         with pytest.raises(InvalidState, match="'mail/new' shares its dead letter with 'mail/old'"):
             change("mail/new", dry_run=True)
+        assert "may have died in 'mail/old'" in change("mail/new", ids=[mine], dry_run=True).effect
     assert mail.queues.replay("mail/new", ids=[mine]).count == 1
+    assert [row.kind for row in mail.rows()] == ["new", "failed"]
+
+
+def test_a_dead_letter_with_a_subscription_needs_ids(live: Live) -> None:
+    # contract: Q16
+    mail = Mail(live, "lease", "group")
+    mail.subscribe(group="failed")(idle)
+    [dead] = mail.add_dead("dead")
+    mail.add("never failed", kind="failed")
+    for change in (mail.queues.replay, mail.queues.purge):
+        with pytest.raises(InvalidState, match=r"also wait for 'mail/failed', and may never have failed.* by their ids"):
+            change("mail/new")
+        assert "may never have failed" in change("mail/new", ids=[dead], dry_run=True).effect
+    assert mail.queues.replay("mail/new", ids=[dead]).count == 1
     assert [row.kind for row in mail.rows()] == ["new", "failed"]
 
 
@@ -339,7 +392,7 @@ def test_a_row_that_a_consumer_of_dead_letters_runs_is_left_alone(live: Live, fo
     # contract: Q16
     hides_claims = form == "advisory" and not live.store.holds_by_session
     mail = Mail(live, form, place, *(["status"] if hides_claims else []))
-    mail.add_dead("running", "free")
+    ids = mail.add_dead("running", "free")
     options: Any = {"group": "failed"} if place == "group" else {}
     if place == "table":
         roles: Any = {role: column.name for role, column in mail.described._definition.roles.items()}
@@ -347,11 +400,11 @@ def test_a_row_that_a_consumer_of_dead_letters_runs_is_left_alone(live: Live, fo
     mail.subscribe(**options)(idle)
     with SteppedWorker(mail, **options) as consumer:
         records = consumer.claim(1)
-        assert mail.queues.replay(mail.name) == RowsResult(1, held=1)
-        assert mail.queues.purge(mail.name) == RowsResult(0, held=1)
+        assert mail.queues.replay(mail.name, ids=ids) == RowsResult(1, held=1)
+        assert mail.queues.purge(mail.name, ids=ids) == RowsResult(0, held=1, not_dead=1)
         consumer.finish(records)
     assert mail.dead() == []
-    assert not mail.queues.replay(mail.name)
+    assert not mail.queues.replay(mail.name, ids=ids)
     assert [row.body for row in mail.rows() if getattr(row, "status", None) != "done"] == ["free"]
 
 
@@ -363,10 +416,9 @@ def test_a_dead_letter_that_its_consumer_has_processed_is_not_dead(live: Live) -
     live.jobs.subscribe(QueueTable(letters, id="id", processed_at="handled_at", lease="locked_until", claim=Lease()))(
         idle
     )
-    mail.add("handled", table=letters, handled_at=LONG_AGO)
-    mail.add("open", table=letters)
+    ids = mail.add("handled", table=letters, handled_at=LONG_AGO) + mail.add("open", table=letters)
     assert [each.dead for each in live.app.queues.list() if each.name == "mail"] == [1]
-    assert live.app.queues.replay("mail") == RowsResult(1)
+    assert live.app.queues.replay("mail", ids=ids) == RowsResult(1, not_dead=1)
     assert (mail.bodies(), mail.bodies(letters)) == (["open"], ["handled"])
 
 

@@ -40,6 +40,8 @@ class DeadRowPage:
     """The `after` of the next page, or None on the last one."""
     table: str
     """The table that has the rows: the queue table, or its dead-letter table."""
+    warning: str | None = None
+    """Names the other subscriptions that the rows may belong to, if there are any. A change then needs `ids`."""
 
     def __bool__(self) -> bool:
         return bool(self.items)
@@ -62,8 +64,13 @@ class RowsResult:
     """The rows that stay, because other rows refer to them, counted by the name of the referring table."""
     not_dead: int = 0
     """The given ids that belong to no dead row."""
+    repeated: int = 0
+    """The rows that stay, because they have the same id, in a dead-letter table without a primary key.
+
+    A purge takes all rows with an id or none. They must fit `limit`, and `ids` must have the id once for each.
+    """
     ids: tuple[Any, ...] = field(default=(), compare=False, repr=False)
-    """The rows that are counted in `count`."""
+    """The id of each row that is counted in `count`."""
     effect: str = field(default="", compare=False, repr=False)
     """What the change does to the rows, and in which tables, as sentences for a preview."""
 
@@ -87,6 +94,7 @@ def sum_row_results(results: Sequence[RowsResult]) -> RowsResult:
         held=sum(each.held for each in results),
         referenced=dict(referenced),
         not_dead=sum(each.not_dead for each in results),
+        repeated=sum(each.repeated for each in results),
         ids=tuple(id_ for each in results for id_ in each.ids),
     )
 
@@ -98,6 +106,11 @@ def skip_notices(result: RowsResult) -> list[str]:
         (result.held, "that a handler or another transaction holds. Try again later"),
         *((count, f"that table {table!r} still refers to") for table, count in result.referenced.items()),
         (result.not_dead, f"that {'is' if result.not_dead == 1 else 'are'} gone or no longer dead"),
+        (
+            result.repeated,
+            "with an id that died more than once. To purge them, choose that id once for each row. To replay them, "
+            "give each its own id in your table",
+        ),
     ]
     return [f"Left out: {pluralize(count, 'row')} {reason}." for count, reason in reasons if count]
 
@@ -123,6 +136,11 @@ class RowSelection(NamedTuple):
 
 class DeadRows(Protocol):
     """The dead rows of one subscription."""
+
+    @property
+    def warning(self) -> str | None:
+        """The sentences that say which other subscriptions the rows may belong to. A change then needs ids."""
+        ...
 
     def page(self, *, limit: int, after: object, payloads: bool) -> Operation[DeadRowPage]:
         """Return the rows behind the id `after`, or from the start if that is None."""

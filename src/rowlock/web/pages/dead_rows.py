@@ -29,6 +29,7 @@ def dead_rows(page: PageContext) -> Response:
         "dead_rows.html",
         queue=queue,
         table=rows.table,
+        warning=rows.warning,
         rows=[(id_text(row.id), row) for row in rows.items],
         next=None if rows.next is None else id_text(rows.next),
     )

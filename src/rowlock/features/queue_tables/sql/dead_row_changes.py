@@ -19,7 +19,10 @@ from rowlock.store.sql_context import SqlContext, database_now
 
 
 class Ignored(Exception):  # noqa: N818 - named after the event
-    """A trigger or a policy has skipped a row without an error. The transaction must be rolled back."""
+    """A write has changed other rows than the chosen ones, without an error. The transaction must be rolled back.
+
+    A trigger or a policy can skip a row. A table without a primary key can get another row with a chosen id.
+    """
 
 
 def replay(
@@ -46,9 +49,9 @@ def replay(
     db.dialect.enqueue.notify(conn, db, queue.name)
 
 
-def delete(conn: Connection, dead: TableQueue, is_chosen: ColumnElement[bool]) -> None:
-    """Delete dead rows."""
-    conn.execute(sa.delete(dead.table).where(is_chosen))
+def delete(conn: Connection, dead: TableQueue, is_chosen: ColumnElement[bool]) -> int:
+    """Delete dead rows, and return their number."""
+    return conn.execute(sa.delete(dead.table).where(is_chosen)).rowcount
 
 
 def _waiting_values(conn: Connection, db: SqlContext, queue: TableQueue) -> dict[Column[Any], ColumnElement[Any]]:

@@ -77,6 +77,9 @@ class _Run:
     audit: AuditContext
     references: Sequence[Reference]
     dry_run: bool
+    limit: int | None
+    given: Counter[Any] | None
+    """How often the caller gave each id, and so how many rows with it may change. None for all dead rows."""
     entry: int | None = None
     count: int = 0
     results: list[RowsResult] = field(default_factory=list[RowsResult])
@@ -85,6 +88,10 @@ class _Run:
         self.entry = chunk.entry
         self.count += chunk.result.count
         self.results.append(chunk.result)
+
+    def has_room(self, rows: int) -> bool:
+        """Return whether this many more rows are within the limit."""
+        return self.limit is None or self.count + rows <= self.limit
 
 
 class TableDeadRows:
@@ -105,6 +112,19 @@ class TableDeadRows:
         """The table that has the dead rows. Unless there is a dead-letter table, it is that of `_queue`."""
         self._has_own_table = self._dead.table is not self._queue.table
 
+    @property
+    def warning(self) -> str | None:
+        """The sentences that say which other subscriptions the rows may belong to. None if there are none."""
+        sentences = list[str]()
+        if sharers := _names(self._place.sharers):
+            sentences.append(
+                f"{self._queue.name!r} shares its dead letter with {sharers}. The rows don't say where they came from, "
+                f"so they may have died in {sharers}."
+            )
+        if consumers := _names(self._place.consumers):
+            sentences.append(f"These rows also wait for {consumers}, and may never have failed.")
+        return " ".join(sentences) or None
+
     # --- the list -----------------------------------------------------------------------------------------
 
     def page(self, *, limit: int, after: object, payloads: bool) -> Operation[DeadRowPage]:
@@ -115,7 +135,8 @@ class TableDeadRows:
                 cursor = [] if after is None else checked_ids(conn, self._dead, [after])
                 ids = self._ids_after(cursor[0] if cursor else None, limit + 1, conn)
                 rows = self._read_rows(conn, ids[:limit], payloads=payloads) if ids else []
-            return DeadRowPage(rows, ids[limit - 1] if len(ids) > limit else None, self._dead.description.name)
+            last = ids[limit - 1] if len(ids) > limit else None
+            return DeadRowPage(rows, last, self._dead.description.name, self.warning)
 
         return (yield DbCall(read, RunOn.OWN))
 
@@ -187,29 +208,24 @@ class TableDeadRows:
     ) -> Operation[RowsResult]:
         """Replay or purge rows, and audit it. Run this on Rowlock's own connections."""
         self._refuse_guesses(action, selection)
-        ids, references = yield DbCall(partial(self._prepare, action, selection.ids), RunOn.OWN)
+        given, references = yield DbCall(partial(self._prepare, action, selection.ids), RunOn.OWN)
+        ids = None if given is None else list(given)
         detail: dict[str, object] = {"queue": self._queue.name, "table": self._dead.description.name}
         if ids is not None and len(ids) <= AUDITED_IDS:
             detail["rows"] = [id_text(each) for each in ids]
-        run = _Run(action, AuditContext(detail, by), references, dry_run)
+        run = _Run(action, AuditContext(detail, by), references, dry_run, selection.limit, given)
         if ids is None:
             page = yield DbCall(partial(self._ids_after, None, PAGE), RunOn.OWN)
-            while page and (yield from self._change_in_chunks(run, page, selection.limit, progress)):
+            while page and (yield from self._change_in_chunks(run, page, progress)):
                 page = yield DbCall(partial(self._ids_after, page[-1], PAGE), RunOn.OWN)
         else:
-            yield from self._change_in_chunks(run, ids, selection.limit, progress)
+            yield from self._change_in_chunks(run, ids, progress)
             if not ids:  # the table is empty
                 run.results.append(RowsResult(0, not_dead=len(selection.ids or ())))
         return replace(sum_row_results(run.results), effect=self._effect(action, references))
 
     def _refuse_guesses(self, action: Action, selection: RowSelection) -> None:
         name = self._queue.name
-        if self._place.sharers and selection.ids is None:
-            raise InvalidState(
-                f"{name!r} shares its dead letter with {self._place.sharers[0].name!r}, and the rows don't say where "
-                f"they came from. To {action} those of {name!r}, choose them by their ids. Then give each "
-                "subscription a dead letter of its own."
-            )
         for consumer in self._place.consumers:
             statuses = consumer.table._definition.status_values
             shows_running = statuses is not None and statuses.running != statuses.waiting
@@ -218,25 +234,28 @@ class TableDeadRows:
                     f"{consumer.name!r} takes the dead letters of {name!r}, and on {self._db.dialect.label} only its "
                     "worker knows which ones it is running. Give it claim=Lease(…), or a status column."
                 )
+        if selection.ids is None and (warning := self.warning):
+            raise InvalidState(
+                f"{warning} To {action} those of {name!r}, choose them by their ids. "
+                f"`{self._db.program} queues dead` lists them."
+            )
 
     def _prepare(
         self, action: Action, ids: Sequence[object] | None, conn: Connection
-    ) -> tuple[list[Any] | None, Sequence[Reference]]:
-        """Return the ids as the table has them, and the references to the rows if the action deletes them."""
+    ) -> tuple[Counter[Any] | None, Sequence[Reference]]:
+        """Count the ids as the table has them. Return that, and the references to the rows if the action deletes them."""
         is_move = action is Action.REPLAY and self._has_own_table
         deletes = is_move or action is Action.PURGE
         with self._explaining_refusals("read"):
             self._ids_after(None, 0, conn)
-            checked = None if ids is None else checked_ids(conn, self._dead, ids)
+            checked = None if ids is None else Counter(checked_ids(conn, self._dead, ids))
             return checked, self._read_references(conn, self._dead.table, is_move=is_move) if deletes else ()
 
-    def _change_in_chunks(
-        self, run: _Run, ids: Sequence[Any], limit: int | None, progress: ProgressCallback | None
-    ) -> Operation[bool]:
-        """Change the rows with these ids. Return False once `limit` is reached."""
+    def _change_in_chunks(self, run: _Run, ids: Sequence[Any], progress: ProgressCallback | None) -> Operation[bool]:
+        """Change the rows with these ids. Return False once the limit is reached."""
         rest = list(ids)
-        while rest and (limit is None or run.count < limit):
-            size = BATCH if limit is None else min(BATCH, limit - run.count)
+        while rest and run.has_room(1):
+            size = BATCH if run.limit is None else min(BATCH, run.limit - run.count)
             chunk = rest[:size]
             del rest[:size]
             if not (yield from self._try_chunk(run, chunk)):
@@ -246,7 +265,7 @@ class TableDeadRows:
                         run.results.append(RowsResult(0, conflicts=1))
             if progress is not None:
                 progress(run.count)
-        return limit is None or run.count < limit
+        return run.has_room(1)
 
     def _try_chunk(self, run: _Run, ids: Sequence[Any]) -> Operation[bool]:
         """Change rows in one transaction. Return False if the database has refused that, so that nothing changed."""
@@ -282,7 +301,8 @@ class TableDeadRows:
 
     def _write(self, conn: Connection, action: Action, ids: Sequence[Any]) -> None:
         if action is Action.PURGE:
-            dead_row_changes.delete(conn, self._dead, self._among(ids))
+            if dead_row_changes.delete(conn, self._dead, self._among(ids)) > len(ids):
+                raise Ignored
         else:
             dead_row_changes.replay(conn, self._db, self._queue, self._dead, ids, self._among(ids))
 
@@ -302,17 +322,20 @@ class TableDeadRows:
         for consumer in self._place.consumers:
             held += leave_out(set(self._held_by(conn, consumer, list(rows))))
         conflicts = 0
+        repeated = 0
+        if run.given is not None:  # a statement can't tell the rows with one id apart
+            repeated += leave_out({each for each, copies in rows.items() if copies > max(run.given[each], 1)})
         if rows and run.action is Action.REPLAY and self._has_own_table:
             taken = conn.scalars(sa.select(self._queue.id).where(by_ids(self._db, self._queue, list(rows))))
-            conflicts = leave_out({*taken, *(each for each, copies in rows.items() if copies > 1)})
+            conflicts = leave_out(set(taken))
+            repeated += leave_out({each for each, copies in rows.items() if copies > 1})
         referenced = Counter[str]()
         for table, keeps in run.references:
             if rows and keeps is not None:
                 chosen = sa.select(self._dead.id).where(self._among(list(rows)))
                 referenced[str(table)] += leave_out(set(conn.scalars(chosen.where(keeps(chosen)))))
-        in_order = {id_: n for n, id_ in enumerate(ids)}
-        changed = sorted(rows.elements(), key=lambda each: in_order.get(each, 0))
-        return RowsResult(len(changed), conflicts, held, dict(+referenced), not_dead, tuple(changed))
+        changed, too_many = _within_limit(run, ids, rows)
+        return RowsResult(len(changed), conflicts, held, dict(+referenced), not_dead, repeated + too_many, changed)
 
     def _held_by(self, conn: Connection, consumer: Subscription[Any], ids: Sequence[Any]) -> Iterator[Any]:
         """Yield the ids of the rows that a consumer of the dead letters is running.
@@ -341,15 +364,38 @@ class TableDeadRows:
 
     def _effect(self, action: Action, references: Sequence[Reference]) -> str:
         table = self._dead.description.name
+        warning = "" if self.warning is None else f"{self.warning} "
         if action is Action.PURGE:
-            effect = f"The rows are deleted permanently from your table {table!r}."
+            effect = f"{warning}The rows are deleted permanently from your table {table!r}."
             if reached := ", ".join(repr(str(each.table)) for each in references if each.keeps is None):
                 effect += f" Foreign keys also delete or change the rows that refer to them, in {reached}."
             return effect
-        effect = "The rows"
+        effect = f"{warning}The rows"
         if self._has_own_table:
-            effect += f" move from table {table!r} back to {self._queue.description.name!r}. They"
+            effect += f" move from table {table!r} to {self._queue.description.name!r}. They"
         effect += " run again as soon as a worker is free, with all their attempts. Their work may be half done."
+        if warning:
+            effect += f" The handler of {self._queue.name!r} runs them, wherever they came from."
         if self._queue.fifo:
             effect += " Each goes ahead of the newer rows of its group, although some of those may have run already."
         return effect
+
+
+def _within_limit(run: _Run, ids: Sequence[Any], rows: Counter[Any]) -> tuple[tuple[Any, ...], int]:
+    """Return the id of each row that fits the limit, in the order of `ids`.
+
+    The rows with one id change together. Also return the number of those that would have crossed the limit.
+    """
+    in_order = {id_: n for n, id_ in enumerate(ids)}
+    chosen = list[Any]()
+    too_many = 0
+    for id_ in sorted(rows, key=lambda each: in_order.get(each, 0)):
+        if run.has_room(len(chosen) + rows[id_]):
+            chosen += [id_] * rows[id_]
+        elif run.has_room(len(chosen) + 1):
+            too_many += rows[id_]
+    return tuple(chosen), too_many
+
+
+def _names(subscriptions: Sequence[Subscription[Any]]) -> str:
+    return " or ".join(repr(each.name) for each in subscriptions)

@@ -18,12 +18,12 @@ MAX_ID_BYTES = 4_096
 
 
 def checked_ids(conn: Connection, queue: TableQueue, given: Sequence[object]) -> list[Any]:
-    """Return ids as values of the table's id column, each once. Raises `ArgumentError`.
+    """Return ids as values of the table's id column. Raises `ArgumentError`.
 
     A custom column type doesn't say which class its values have, so a stored id shows it. An empty table has no ids.
     """
     samples = read_ids(conn, queue, sa.select(queue.id).where(queue.id.is_not(None)).order_by(queue.id).limit(1))
-    return list(dict.fromkeys(_converted(each, samples[0], queue) for each in given)) if samples else []
+    return [_converted(each, samples[0], queue) for each in given] if samples else []
 
 
 def _converted(given: object, sample: object, queue: TableQueue) -> Any:
