@@ -367,7 +367,9 @@ def test_a_dead_letter_with_a_subscription_needs_ids(live: Live) -> None:
     [dead] = mail.add_dead("dead")
     mail.add("never failed", kind="failed")
     for change in (mail.queues.replay, mail.queues.purge):
-        with pytest.raises(InvalidState, match=r"also wait for 'mail/failed', and may never have failed.* by their ids"):
+        with pytest.raises(
+            InvalidState, match=r"also wait for 'mail/failed', and may never have failed.* by their ids"
+        ):
             change("mail/new")
         assert "may never have failed" in change("mail/new", ids=[dead], dry_run=True).effect
     assert mail.queues.replay("mail/new", ids=[dead]).count == 1

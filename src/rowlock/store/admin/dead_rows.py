@@ -101,16 +101,13 @@ def sum_row_results(results: Sequence[RowsResult]) -> RowsResult:
 
 def skip_notices(result: RowsResult) -> list[str]:
     """Return a sentence for each reason why rows were left out."""
+    repeated_advice = "To purge them, choose that id once for each row. To replay them, change their ids in your table"
     reasons = [
         (result.conflicts, "whose id is taken, or that a constraint or a trigger refuses"),
         (result.held, "that a handler or another transaction holds. Try again later"),
         *((count, f"that table {table!r} still refers to") for table, count in result.referenced.items()),
         (result.not_dead, f"that {'is' if result.not_dead == 1 else 'are'} gone or no longer dead"),
-        (
-            result.repeated,
-            "with an id that died more than once. To purge them, choose that id once for each row. To replay them, "
-            "give each its own id in your table",
-        ),
+        (result.repeated, f"with an id that died more than once. {repeated_advice}"),
     ]
     return [f"Left out: {pluralize(count, 'row')} {reason}." for count, reason in reasons if count]
 

@@ -13,6 +13,7 @@ from rowlock.store.admin.failures import FailureSummary
 from rowlock.web.page import PageContext
 from rowlock.web.pages.truncation import cut_rows
 from rowlock.web.redaction import visible_failure
+from rowlock.worker.feature import consumed_tables
 
 
 def failures(page: PageContext) -> Response:
@@ -26,8 +27,16 @@ def failures(page: PageContext) -> Response:
         retrying=_groups_to_show([each for each in groups if each.state is State.PENDING]),
         ended=_groups_to_show(ended),
         tables=[each for each in tables if each.dead or each.failing or each.unreadable],
+        shared=_shared_dead_letters(page),
         badge=sum(each.count - each.compensated for each in ended) + sum(each.dead for each in tables),
     )
+
+
+def _shared_dead_letters(page: PageContext) -> set[str]:
+    """Return the subscriptions whose dead rows may belong to another one. Those can only be changed by id."""
+    databases = page.scope.databases
+    tables = [each for each in consumed_tables(page.views.app) if each.database in databases]
+    return {each.queue for each in tables if each.dead_rows(databases[each.database]).warning}
 
 
 def _groups_to_show(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:

@@ -243,7 +243,7 @@ class TableDeadRows:
     def _prepare(
         self, action: Action, ids: Sequence[object] | None, conn: Connection
     ) -> tuple[Counter[Any] | None, Sequence[Reference]]:
-        """Count the ids as the table has them. Return that, and the references to the rows if the action deletes them."""
+        """Return how often each id is given, and the references to the rows if the action deletes them."""
         is_move = action is Action.REPLAY and self._has_own_table
         deletes = is_move or action is Action.PURGE
         with self._explaining_refusals("read"):
