@@ -50,7 +50,7 @@ class StoredError(TaskError):
 
 def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob | None]) -> Any:
     """Return a job's `TaskResult`. Raises `NotFound`, also if the job isn't a known task, or its result has expired."""
-    record = next(iter(records.get_many(conn, db, [id])), None) if 0 <= id <= records.MAX_ID else None
+    record = records.get_without_warnings(conn, db, id) if 0 <= id <= records.MAX_ID else None
     if record is None or (task_job := find(record.job)) is None:
         raise NotFound(f"Job {id} doesn't exist, or isn't a task of this project. Check the id.")
     failed = failed_attempts.last_of(conn, db, id, MAX_ATTEMPTS)[::-1] if record.claimed_at else []

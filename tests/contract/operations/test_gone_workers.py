@@ -99,7 +99,7 @@ def test_a_worker_stays_alive_when_another_worker_of_its_process_ends(
 
     @exports.job(name="export", max_attempts=1, timeout=300)
     async def export() -> None:
-        while not may_end:  # noqa: ASYNC110 - another thread sets it
+        while not may_end:
             await asyncio.sleep(0.01)
 
     @mails.job(name="mail", queue="mail", max_attempts=1, timeout=300)
