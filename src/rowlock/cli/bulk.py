@@ -111,7 +111,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
                 results = _change_each_schema(scope, partial(run, dry_run=False), limit, participle)
             if is_by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
                 warn_if_unknown_job(loaded_app, filter.get("job"))
-            _print_result(scope, results, participle, dry_run=dry_run, json=json)
+            _print_result(scope, results, participle, dry_run=dry_run, json=json, by_ids=not is_by_filter)
 
     signature = evaluate_signature(change)  # Typer reads the options from it
     parameters = [each for each in signature.parameters.values() if verb in _VERBS_BY_OPTION.get(each.name, {verb})]
@@ -275,10 +275,10 @@ def _change_several(
         if allowed and verb in {"replay", "rerun"}:  # only one dry run for all finds those that share a key
             result = run(ids=allowed, dry_run=True)
         if allowed and not dry_run:
-            _confirm(scope, verb, participle, {name: result})
+            _confirm(scope, verb, participle, {name: result}, by_ids=True)
             result = change_each(unless_ended_since(db, previewed_at, run), allowed)
     skipped_ids = sorted({*ids} - {*result.ids})
-    _print_result(scope, {name: result}, participle, dry_run=dry_run, json=json, skipped_ids=skipped_ids)
+    _print_result(scope, {name: result}, participle, dry_run=dry_run, json=json, by_ids=True, skipped_ids=skipped_ids)
     if skipped_ids:
         raise typer.Exit(1)
 
@@ -314,7 +314,7 @@ def _confirm_and_change(
     if verb == "cancel":
         _note_successors(scope, {name: each.ids for name, each in plans.items()})
     if counts:
-        _confirm(scope, verb, participle, plans)
+        _confirm(scope, verb, participle, plans, by_ids=False)
 
     def change(name: str) -> BulkResult:
         plan = plans[name]
@@ -335,12 +335,12 @@ def _confirm_half_done(dry_run: Callable[[], BulkResult], verb: str, *, yes: boo
         output.confirm(f"{half_done.warning(count)} Replay anyway?")
 
 
-def _note_plan(plans: Mapping[str, BulkResult]) -> None:
+def _note_plan(plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
     from rowlock.admin.schemas.sums import sum_results
     from rowlock.store.admin import half_done
 
     plan = sum_results(plans)
-    note_causes(plan.causes)
+    note_causes(plan.causes, by_ids=by_ids)
     if plan.half_done:
         output.note(half_done.warning(plan.half_done))
 
@@ -371,7 +371,7 @@ def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
         output.note(f"Skipping {pluralize(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
-def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkResult]) -> None:
+def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
     counts = {name: each.count for name, each in plans.items() if each.count}
     jobs = pluralize(sum(counts.values()), "job")
     if scope.has_several:
@@ -379,7 +379,7 @@ def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkR
     require_terminal(f"{jobs} would be {participle}")
     if scope.has_several:
         output.note(_format_schema_counts(counts))
-    _note_plan(plans)
+    _note_plan(plans, by_ids=by_ids)
     output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
 
 
@@ -394,6 +394,7 @@ def _print_result(
     *,
     dry_run: bool,
     json: bool,
+    by_ids: bool,
     skipped_ids: Sequence[int] = (),
 ) -> None:
     from rowlock.admin.schemas.sums import sum_results
@@ -426,7 +427,7 @@ def _print_result(
         details += f". Not {participle}: {', '.join(map(str, skipped_ids))}"
         rare["skipped_ids"] = skipped_ids
     if not json:
-        note_causes(result.causes)
+        note_causes(result.causes, by_ids=by_ids)
     elif causes_to_list(result.causes)[0]:
         rare["causes"] = list(map(asdict, result.causes))
     output.answer(
