@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Barrier
 from typing import Any
@@ -207,6 +207,30 @@ def test_a_signal_in_advance_is_sent_once_from_two_pages(expense: Expense) -> No
     assert "meanwhile" in expense.refusal(second)
     expense.start()
     assert expense.answers == {"manager": True}
+
+
+@only_pages
+def test_the_refusal_says_how_to_answer_after_a_fixed_deadline(
+    app_factory: Callable[..., App], database_url: str
+) -> None:  # contract: U14
+    app = app_factory()
+    deadline = datetime.now(UTC) + timedelta(hours=1)
+
+    @app.job(name="offer", max_attempts=1, timeout=30)
+    def offer(ctx: Context) -> None:
+        ctx.wait_signal("manager", consent, timeout=deadline)
+
+    with TestApp(app, engine=database_url, allow_failures=True) as t:
+        id = offer.enqueue().id
+        t.drain()
+        t.advance("2h")
+        t.drain()
+        with pytest.raises(InvalidState, match="datetime, run `rowlock jobs signal` without --step, and then replay"):
+            app.steps.signal(id, "consent", "true", step="manager")
+        app.steps.signal(id, "consent", "true")
+        t.jobs.replay(id)
+        t.drain()
+        assert t.jobs.get(id).state == "succeeded"
 
 
 def test_an_ended_job_offers_no_answer(expense: Expense) -> None:  # contract: U14, U18

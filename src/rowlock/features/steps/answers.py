@@ -144,6 +144,11 @@ def outcome_of(conn: Connection, db: SqlContext, address: Address, now: datetime
 
 def _refusal(address: Address, question: Question) -> str:
     id, name, _, step, _ = address
+    if question.state is State.DEAD:
+        return (
+            f"Nothing was sent, because job {id} is dead. Replay it first. But if its wait has timed out at a "
+            "datetime, run `rowlock jobs signal` without --step, and then replay it."
+        )
     if question.has_ended:
         return f"Nothing was sent, because job {id} is {question.state}. Replay it first."
     if step in {None, question.step}:
