@@ -99,6 +99,8 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
             else:
                 result = _confirm_and_change(run, run(limit=limit, dry_run=True, **selection), verb, participle)
         _print_result(result, participle, dry_run=dry_run, json=json)
+        if ids and result.skipped_ids:
+            raise typer.Exit(1)
 
     change.__doc__ = help
     return change
@@ -149,9 +151,12 @@ def _confirm_and_change(run: Callable[..., RowsResult], plan: RowsResult, verb: 
 
 
 def _print_result(result: RowsResult, participle: str, *, dry_run: bool, json: bool) -> None:
-    from rowlock.store.admin.dead_rows import skip_notices
+    from rowlock.store.admin.dead_rows import id_text, skip_notices
 
     summary = f"{pluralize(result.count, 'row')} {'would be ' if dry_run else ''}{participle}."
     names = ("count", "conflicts", "held", "referenced", "not_dead", "repeated")
     counts = {name: getattr(result, name) for name in names}
-    output.answer(" ".join([summary, *skip_notices(result)]), counts | {"dry_run": dry_run}, json=json)
+    sentences = [summary, *skip_notices(result)]
+    if skipped_ids := [id_text(each) for each in result.skipped_ids]:
+        sentences.append(f"Not {participle}: {', '.join(skipped_ids)}.")
+    output.answer(" ".join(sentences), counts | {"skipped_ids": skipped_ids, "dry_run": dry_run}, json=json)

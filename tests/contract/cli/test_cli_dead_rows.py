@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import sys
@@ -63,7 +64,8 @@ def test_a_change_has_a_preview_and_is_audited(cli: Cli, mail: Mail, live: Live,
     assert mail.dead() == list("abcd")
 
     chosen = cli(*change, "--id", str(second), "--id", "5", "--yes", "--by", "ann")
-    assert chosen.out == f"1 row {done}. Left out: 1 row that is gone or no longer dead.\n"
+    assert chosen.out == f"1 row {done}. Left out: 1 row that is gone or no longer dead. Not {done}: 5.\n"
+    assert chosen.code == 1
     assert cli(*change, "--limit", "2", "--yes", "--by", "bob", "--json").json == {
         "count": 2,
         "conflicts": 0,
@@ -71,10 +73,23 @@ def test_a_change_has_a_preview_and_is_audited(cli: Cli, mail: Mail, live: Live,
         "referenced": {},
         "not_dead": 0,
         "repeated": 0,
+        "skipped_ids": [],
         "dry_run": False,
     }
     assert (mail.dead(), mail.bodies()) == (["d"], list("abc") if verb == "replay" else [])
     assert [each[:3] for each in audited(live)] == [(verb, 1, "ann"), (verb, 2, "bob")]
+
+
+@pytest.mark.databases("sqlite", reason="Q16: only the messages differ")
+def test_the_exit_code_says_whether_every_given_id_was_changed(cli: Cli, mail: Mail) -> None:  # contract: Q16
+    kept, first, second, _ = mail.add_dead(*"abcd")
+    mail.child("invoice", None, kept)
+    purge = ("queues", "purge", "mail", "--yes", "--json")
+    refused = cli(*purge, "--id", str(kept), "--id", str(first))
+    assert (refused.code, json.loads(refused.out)["skipped_ids"]) == (1, [str(kept)])
+    assert cli(*purge, "--id", str(second)).code == 0
+    assert cli(*purge).code == 0
+    assert mail.dead() == ["a"]
 
 
 @both_changes

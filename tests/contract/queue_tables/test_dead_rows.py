@@ -61,7 +61,10 @@ async def test_dead_rows_are_listed_replayed_and_purged_beside_a_worker(live: Li
     assert mail.bodies() == (["repaired", "later"] if place == "status" else ["later"])
     assert mail.row(later) == before
     where = {"queue": mail.name, "table": mail.dead_table.name}
-    assert audited(live) == [("replay", 2, "ann", where), ("purge", 1, "bob", where | {"rows": [str(hopeless)]})]
+    assert audited(live) == [
+        ("replay", 2, "ann", where | {"rows": [str(repaired), str(hopeless)]}),
+        ("purge", 1, "bob", where | {"rows": [str(hopeless)]}),
+    ]
 
 
 @pytest.mark.rest
@@ -131,6 +134,19 @@ def test_a_change_that_is_stopped_keeps_its_chunks(live: Live, monkeypatch: pyte
     with pytest.raises(InterruptedError):
         mail.queues.replay("mail", progress=stop_at_four)
     assert (mail.bodies(), mail.dead(), [each[1] for each in audited(live)]) == (list("abcd"), ["e"], [4])
+
+
+def test_the_audit_names_only_the_changed_rows(live: Live, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: Q16, O6
+    monkeypatch.setattr(dead_rows, "BATCH", 2)
+    monkeypatch.setattr(dead_rows, "AUDITED_IDS", 3)
+    mail = Mail(live, "lease", "status")
+    ids = [str(each) for each in mail.add_dead(*"abcdefgh")]
+    assert mail.queues.purge("mail", ids=["5", ids[0]]).skipped_ids == (5,)
+    mail.queues.replay("mail", limit=3)
+    mail.queues.purge("mail")
+    entries = [(count, detail.get("rows")) for _, count, _, detail in audited(live)]
+    assert entries == [(1, ids[:1]), (3, ids[1:4]), (4, None)]
 
 
 class Guid(sa.TypeDecorator[UUID]):

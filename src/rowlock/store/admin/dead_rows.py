@@ -73,6 +73,8 @@ class RowsResult:
     """The id of each row that is counted in `count`."""
     effect: str = field(default="", compare=False, repr=False)
     """What the change does to the rows, and in which tables, as sentences for a preview."""
+    skipped_ids: tuple[Any, ...] = field(default=(), compare=False, repr=False)
+    """The given ids whose rows aren't counted in `count`, for any reason."""
 
     def __bool__(self) -> bool:
         return self.count > 0
@@ -96,6 +98,7 @@ def sum_row_results(results: Sequence[RowsResult]) -> RowsResult:
         not_dead=sum(each.not_dead for each in results),
         repeated=sum(each.repeated for each in results),
         ids=tuple(id_ for each in results for id_ in each.ids),
+        skipped_ids=tuple(id_ for each in results for id_ in each.skipped_ids),
     )
 
 

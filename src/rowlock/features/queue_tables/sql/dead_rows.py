@@ -36,7 +36,7 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.row_errors import is_refusal
 from rowlock.features.queue_tables.sql.row_ids import checked_ids
 from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
-from rowlock.store.admin.audit import Action, AuditContext, note_more
+from rowlock.store.admin.audit import Action, AuditContext, note_more, replace_detail
 from rowlock.store.admin.bulk import AUDITED_IDS, BATCH, PAGE, ProgressCallback
 from rowlock.store.admin.dead_rows import (
     DeadRow,
@@ -74,7 +74,7 @@ class _Run:
     """One replay or purge, and what its committed chunks have done."""
 
     action: Action
-    audit: AuditContext
+    by: str | None
     references: Sequence[Reference]
     dry_run: bool
     limit: int | None
@@ -210,10 +210,7 @@ class TableDeadRows:
         self._refuse_guesses(action, selection)
         given, references = yield DbCall(partial(self._prepare, action, selection.ids), RunOn.OWN)
         ids = None if given is None else list(given)
-        detail: dict[str, object] = {"queue": self._queue.name, "table": self._dead.description.name}
-        if ids is not None and len(ids) <= AUDITED_IDS:
-            detail["rows"] = [id_text(each) for each in ids]
-        run = _Run(action, AuditContext(detail, by), references, dry_run, selection.limit, given)
+        run = _Run(action, by, references, dry_run, selection.limit, given)
         if ids is None:
             page = yield DbCall(partial(self._ids_after, None, PAGE), RunOn.OWN)
             while page and (yield from self._change_in_chunks(run, page, progress)):
@@ -221,8 +218,12 @@ class TableDeadRows:
         else:
             yield from self._change_in_chunks(run, ids, progress)
             if not ids:  # the table is empty
-                run.results.append(RowsResult(0, not_dead=len(selection.ids or ())))
-        return replace(sum_row_results(run.results), effect=self._effect(action, references))
+                ids = list(selection.ids or ())
+                run.results.append(RowsResult(0, not_dead=len(ids)))
+        result = sum_row_results(run.results)
+        changed = {id_text(each) for each in result.ids}
+        skipped_ids = tuple(each for each in ids or () if id_text(each) not in changed)
+        return replace(result, effect=self._effect(action, references), skipped_ids=skipped_ids)
 
     def _refuse_guesses(self, action: Action, selection: RowSelection) -> None:
         name = self._queue.name
@@ -297,7 +298,16 @@ class TableDeadRows:
         self._write(conn, run.action, result.ids)
         if conn.execute(sa.select(self._dead.stored_id).where(self._among(result.ids)).limit(1)).first():
             raise Ignored
-        return _Chunk(result, note_more(conn, self._db, run.action, run.audit, run.entry, result.count))
+        return _Chunk(result, self._audit(conn, run, result))
+
+    def _audit(self, conn: Connection, run: _Run, chunk: RowsResult) -> int:
+        """Add a chunk to the audit row, which names the changed rows while they are few. Return that row's id."""
+        detail: dict[str, object] = {"queue": self._queue.name, "table": self._dead.description.name}
+        if run.count + chunk.count <= AUDITED_IDS:
+            detail["rows"] = [id_text(each) for result in (*run.results, chunk) for each in result.ids]
+        if run.entry is not None and run.count <= AUDITED_IDS:
+            replace_detail(conn, self._db, run.entry, detail)
+        return note_more(conn, self._db, run.action, AuditContext(detail, run.by), run.entry, chunk.count)
 
     def _write(self, conn: Connection, action: Action, ids: Sequence[Any]) -> None:
         if action is Action.PURGE:
