@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, JobGroup
+from rowlock.errors import InvalidState
 from rowlock.store import schema
 from rowlock.store.workers import write_alive, write_end
 from support.cli import commands
@@ -76,6 +77,20 @@ def test_an_expired_lease_shows_a_killed_worker_before_its_heartbeat_does(
     assert [each.is_alive for each in app.workers.list()] == [not is_silent]
     assert ("left unfinished" in visitor.text("/workers")) == is_silent
     assert ("No worker is running" in visitor.text("/")) == is_silent
+
+
+def test_expired_leases_dont_allow_a_replay_beside_an_abandoned_handler(
+    app_factory: Callable[..., App], database: Database
+) -> None:  # contract: U21
+    app = app_factory()
+    with JobTable(database, real_time=True) as table:
+        [id] = table.dead(error_category="abandoned", claimed_by="w1", compensation="outstanding")
+        table.running(lease=timedelta(seconds=-5), claimed_by="w1")
+        table.db.run(write_alive, "w1", "1", {"default": 2})
+        backdate = schema.worker.update().values(seen_at=datetime.now(UTC) - timedelta(seconds=20))
+        table.db.run(lambda conn, _db: conn.execute(backdate).rowcount)
+    with pytest.raises(InvalidState, match="may still be running in worker w1"):
+        app.jobs.replay(id)
 
 
 @pytest.mark.sql
