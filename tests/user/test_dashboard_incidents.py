@@ -108,7 +108,7 @@ def test_a_partner_is_down(deploy: Deploy, ann: Operator) -> None:  # contract: 
         wait_for(app, "retrying", 12)
         ann.opens(app)
         ann.sees("needs? you$")
-        ann.clicks("12 jobs are retrying")
+        ann.clicks("12 jobs are failing")
         ann.finds_cause("the bank answered 503")
         bank_is_down = False
         ann.clicks("Run now")

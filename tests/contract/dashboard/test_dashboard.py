@@ -84,7 +84,7 @@ def test_every_page_opens_without_a_record(ada: Visitor) -> None:  # contract: D
     said = {path: ada.text(path) for path in PAGES}
     assert "Nothing needs you yet" in said["/"]
     assert "There are no jobs yet" in said["/jobs"]
-    assert "No job is retrying, dead or blocked" in said["/failures"]
+    assert "No job is failing, dead or blocked" in said["/failures"]
     assert "At 02:30 (UTC)" in said["/schedules"]
 
 
@@ -98,7 +98,7 @@ def test_the_overview_shows_what_needs_attention(shop: App, ada: Visitor, table:
     assert "2 jobs are dead: post (Refused)" in said
     assert "Due 3 the oldest for 5 min" in said
     assert "Running 1" in said
-    assert "Retrying 0 and 4 scheduled" in said
+    assert "Failing 0 and 4 scheduled" in said
     assert re.search(r"post dead Refused .* 2 Look Replay all…", said)
 
 

@@ -56,7 +56,7 @@ def test_tasks_that_wait_for_a_retry_are_retrying(shop: Shop, kit):
     kit.drain()
     status = shop.app.status()
     [problem] = [each for each in status.problems if each.kind == "retrying"]
-    assert (problem.summary, problem.needs_attention) == ("10 jobs are retrying: charge (ConnectionError)", True)
+    assert (problem.summary, problem.needs_attention) == ("10 jobs are failing: charge (ConnectionError)", True)
     assert (status.databases[0].retrying, status.databases[0].scheduled) == (10, 1)
     assert (len(shop.jobs(state="retrying")), len(shop.jobs(state="scheduled"))) == (10, 1)
     assert (len(shop.jobs(search="ConnectionError")), outcomes) == (20, ["retried"] * 10)

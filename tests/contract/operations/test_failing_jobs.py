@@ -64,9 +64,7 @@ async def test_a_backlog_does_not_hide_an_outage(
         assert app.metrics()["rowlock_failed_attempts"].value(job_name="charge") == 12
         assert "it has failed before" in app.jobs.explain(group.latest.id).sentence
         ada = Visitor(app.dashboard(authorize=by_name))
-        assert "1 problem needs you 12 jobs are retrying: charge (ConnectionError)" in ada.text("/").replace(
-            " live", ""
-        )
+        assert "1 problem needs you 12 jobs are failing: charge (ConnectionError)" in ada.text("/").replace(" live", "")
         [cancel] = re.findall(r'href="([^"]*action=cancel[^"]*)"', ada.get("/failures").text)
         assert "Cancel 12 jobs" in ada.text(html.unescape(cancel))
         status = cli("status", "bank:app", "--json").json
@@ -224,3 +222,21 @@ def test_a_job_whose_attempts_mostly_fail_is_reported_without_a_failing_job(
     db.run(add_counters, {("default", "charge"): earlier}, timedelta(minutes=10))
     db.run(add_counters, {("default", "charge"): latest})
     assert kinds(app) == expected
+
+
+@pytest.mark.databases("sqlite", reason="D1: only the pages differ")
+def test_the_pages_call_jobs_that_are_due_again_failing(app_factory: Callable[..., App], table: JobTable) -> None:
+    # contract: O8, D1
+    table.add(12, attempt=1, run_at=ago(seconds=5), **TIMEOUT)
+    ada = Visitor(app_factory().dashboard(authorize=by_name))
+    assert "Failing 12 12 of them due or running" in ada.text("/")
+    for path in ("/", "/queues"):
+        assert 'data-name="failing"><a href="/jobs?failing=yes&amp;queue=default">12</a>' in ada.get(path).text
+    assert "Failing 12 jobs" in ada.text("/failures")
+    assert "retrying" not in ada.text("/failures").lower()
+
+    empty_tab = "/jobs?state=retrying&queue=default"
+    assert "No job is retrying" not in ada.text("/jobs?state=retrying")
+    [link] = re.findall(r'href="([^"]*)">Show all failing jobs', ada.get(empty_tab).text)
+    assert "queue=default" in link
+    assert ada.text(html.unescape(link)).count("Timeout") == 12

@@ -38,7 +38,7 @@ def reported(words):
 def waiting_retries_are_reported():
     results = [call_bank.delay() for _ in range(3)]
     until(lambda: all(each.state == "RETRY" for each in results))
-    return [results[0].state, reported(f"3 jobs are retrying: {call_bank.name} (ConnectionError)")]
+    return [results[0].state, reported(f"3 jobs are failing: {call_bank.name} (ConnectionError)")]
 
 
 @celery.task(ignore_result=True)

@@ -54,7 +54,7 @@ class ProblemKind(StrEnum):
     FAILURE_RATE = "failure_rate"
     """A large share of the recent attempts failed."""
     RETRYING = "retrying"
-    """Jobs wait for another attempt after a failure."""
+    """Jobs are failing: they wait for another attempt after a failure, or are due or running again."""
     PAUSED_QUEUE = "paused_queue"
     """A queue is paused."""
     BACKLOG = "backlog"
@@ -107,3 +107,8 @@ class Problem:
     """The id of a job in `database` to inspect for the cause."""
     schemas: tuple[str, ...] = ()
     """If several schemas have this problem, their database names. `database` is then one of them. Provisional."""
+
+
+def kind_in_words(kind: ProblemKind) -> str:
+    """Return what a summary calls the jobs of this kind of problem. "Retrying" would mean only those in a back-off."""
+    return "failing" if kind is ProblemKind.RETRYING else kind.value
