@@ -240,3 +240,13 @@ def test_the_pages_call_jobs_that_are_due_again_failing(app_factory: Callable[..
     [link] = re.findall(r'href="([^"]*)">Show all failing jobs', ada.get(empty_tab).text)
     assert "queue=default" in link
     assert ada.text(html.unescape(link)).count("Timeout") == 12
+
+
+@pytest.mark.databases("sqlite", reason="D2: only the pages differ")
+def test_a_small_group_behind_many_failures_is_not_called_too_large(
+    app_factory: Callable[..., App], table: JobTable
+) -> None:  # contract: D2
+    for error_class, count in (("shop.Old", 2), ("shop.Refused", 600), ("shop.Timeout", 600)):
+        table.dead(count, error_class=error_class, error_summary="no luck")
+    page = Visitor(app_factory().dashboard(authorize=by_name)).text("/failures")
+    assert "Old Not compared, so their errors may differ. Newest: no luck" in page
