@@ -219,6 +219,13 @@ def test_a_flood_is_not_called_alike_and_hides_no_small_group(
     assert f"may differ. Newest: {DECLINED}" in ada.text("/failures")
 
 
+def test_each_retried_job_is_grouped_and_compared_once(app: App, table: JobTable) -> None:  # contract: D2
+    table.add()
+    for attempt in 0, 1:  # Celery's `retry` enqueues a new job, which hasn't used an attempt
+        table.add(attempt=attempt, error_category="retried", error_summary=OUTAGE)
+    assert [(each.count, each.errors_differ) for each in app.jobs.failures(retrying=True)] == [(2, False)]
+
+
 def test_errors_can_differ_only_between_schemas(app: App, table: JobTable) -> None:  # contract: D2
     [id] = table.dead(error_summary=OUTAGE, compensation="done")
     acme = app.jobs.failures()

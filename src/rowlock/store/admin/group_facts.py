@@ -17,7 +17,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.attempts.settlement import State
 from rowlock.model.attempts.steps import Compensation
 from rowlock.store.admin import half_done
-from rowlock.store.admin.by_state import FAILING_STATES, IS_FAILING, by_index, id_order
+from rowlock.store.admin.by_state import FAILING_STATES, IS_FAILING, by_index, by_recent_ids, id_order
 from rowlock.store.admin.causes import LOCATION, MESSAGE
 from rowlock.store.admin.counts import OTHERS, FailureGroup
 from rowlock.store.dialects.base import fetch
@@ -126,13 +126,12 @@ def _comparison(db: SqlContext, state: State, groups: Sequence[FailureGroup]) ->
     newest = [
         select(column("id", BigInteger).label("newest_id"))
         .select_from(text(table))
-        .where(text(in_state), *wanted)
-        .order_by(id_order(db, each).desc())
+        .where(uncached(in_state), *wanted)
+        .order_by(order.desc())
         .limit(literal_column(str(MAX_COMPARED)))
         .subquery()
         .select()
-        for each in (FAILING_STATES if state is State.PENDING else [state])
-        for table, in_state in [by_index(db, each)]
+        for table, in_state, order in _sources(db, state, groups)
     ]
     errors = (
         select(text(f"id, {_KEY}, {MESSAGE} AS message, {LOCATION} AS place"))
@@ -154,6 +153,14 @@ def _comparison(db: SqlContext, state: State, groups: Sequence[FailureGroup]) ->
         .group_by(text(_KEY))
         .having(uncached(f"MAX(id) {db.dialect.in_ids([each.latest_id for each in groups])}"))
     )
+
+
+def _sources(db: SqlContext, state: State, groups: Sequence[FailureGroup]) -> list[tuple[str, str, ColumnElement[int]]]:
+    """Return the table, the condition and the order of each read that finds these groups' newest jobs."""
+    states = FAILING_STATES if state is State.PENDING else [state]
+    if state is State.PENDING and groups[0].count > MAX_COMPARED:  # their index would have to sort the whole flood
+        return [(*by_recent_ids(db, states, max(each.latest_id for each in groups)), column("id", BigInteger))]
+    return [(*by_index(db, each), id_order(db, each)) for each in states]
 
 
 def _is_one_of(db: SqlContext, name: str, values: set[str | None]) -> ColumnElement[bool]:
