@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -110,12 +110,11 @@ def test_a_worker_stays_alive_when_another_worker_of_its_process_ends(
     app_factory: Callable[..., App],
 ) -> None:  # contract: H4, H7
     exports, mails = JobGroup(), JobGroup()
-    may_end: list[None] = []
+    may_end = threading.Event()
 
     @exports.job(name="export", max_attempts=1, timeout=300)
-    async def export() -> None:
-        while not may_end:
-            await asyncio.sleep(0.01)
+    def export() -> None:
+        may_end.wait()
 
     @mails.job(name="mail", queue="mail", max_attempts=1, timeout=300)
     def mail() -> None: ...
@@ -130,5 +129,5 @@ def test_a_worker_stays_alive_when_another_worker_of_its_process_ends(
             assert app.jobs.explain(job.id).reason == "running"
             wait_until(lambda: [set(each.queues) for each in app.workers.list()] == [{"default"}])
         finally:
-            may_end.append(None)
+            may_end.set()
     assert app.workers.list() == ()
