@@ -153,7 +153,7 @@ def test_a_refresh_keeps_the_counts_that_it_has_no_time_for(
         app.jobs.cancel(ids[count])
         ann.sees(f"^Cancelled {count}$")
         tabs = " ".join(ann.page.locator(".tabs").inner_text().split())
-        assert tabs.startswith("All Due 9 Retrying Waiting Scheduled Running")
+        assert tabs.startswith("All Pending 9 Due 9 Retrying Waiting Scheduled Running")
     ann.sees("live, except for some counts")
 
 

@@ -98,7 +98,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
                 _print_cancel_result(ids[0], run(dry_run=dry_run, database=database), read, dry_run=dry_run, json=json)
                 return
 
-            _note_ages(filter)
+            _note_ages(filter, yes=yes, dry_run=dry_run)
             can_drop_compensations = restart or verb in {"purge", "cancel"}
             if is_by_filter and can_drop_compensations and not force:
                 _note_protected(scope, partial(run, dry_run=True))
@@ -345,7 +345,9 @@ def _note_plan(plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
         output.note(half_done.warning(plan.half_done))
 
 
-def _note_ages(filter: Mapping[str, Any]) -> None:
+def _note_ages(filter: Mapping[str, Any], *, yes: bool, dry_run: bool) -> None:
+    if yes and not dry_run:  # a script, whose cron would mail the note
+        return
     for name in AGES:
         if name in filter:
             label, words = filter_in_words(name, filter[name])

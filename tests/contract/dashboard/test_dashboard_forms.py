@@ -159,6 +159,7 @@ def test_an_age_says_in_words_that_it_counts_from_the_enqueue(  # contract: D2
     monkeypatch.setattr("rowlock.cli.schemas.load_app", lambda *_, **__: t.app)
     with commands(capsys, tmp_path) as cli:
         assert "enqueued more than 1 minute ago" in cli("jobs", "purge", "--older-than", "1m", "--dry-run").err
+        assert cli("jobs", "purge", "--older-than", "1m", "--yes", "--json").err == ""  # or cron would send mail
 
 
 @only_pages
