@@ -228,7 +228,8 @@ def test_the_demo_has_a_history_and_problems_that_a_replay_solves(tmp_path: Path
             post("change", action="replay", id=id)
         wait_until(lambda: {app.jobs.get(id).state for id in dead} == {"succeeded"}, 60)
         order = next(job.id for job in waiting if job.job == "shop.fulfil")
-        post(f"jobs/{order}", signal="approval", value="false")
+        question = re.findall('name="wait" value="(.*?)"', visitor.get(overview.url.join(f"jobs/{order}")).text)[0]
+        post(f"jobs/{order}", signal="approval", value="false", wait=question)
         wait_until(lambda: app.jobs.get(order).is_compensating, 60)
         wait_until(lambda: app.jobs.list(job="shop.send_invoice").items[0].created_at > began, 60)  # live orders
         process.send_signal(signal.SIGINT)

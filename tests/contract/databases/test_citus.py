@@ -92,16 +92,22 @@ def test_children_and_signals_wake_a_waiting_job(app_factory: Callable[..., App]
 
 # contract: V5
 @pytest.mark.parametrize("own", [True, False])
-def test_transactions_use_utc_on_the_node(
+def test_the_node_has_utc_for_rowlock_and_the_sessions_zone_for_a_handler(
     table: JobTable, database: Database, citus_mode: str | None, own: bool
 ) -> None:
     table.add()
     for node in citus.nodes(database.parsed)[1:] if citus_mode == "cluster" else ():
         change = f"ALTER DATABASE {node.database} SET timezone = 'Asia/Tokyo'"
         citus.run(node, "SET citus.enable_ddl_propagation = off", change)
-    with table.db.begin() as conn:
-        table.db.dialect.connector.after_begin(conn, table.db, own=own)
-        assert conn.exec_driver_sql("SELECT current_setting('timezone') FROM rowlock_job").scalar() == "UTC"
+    zone_on_node = "SELECT current_setting('timezone') FROM rowlock_job"
+    if own:
+        with table.db.engine().connect() as conn, table.db.transaction(conn):
+            assert conn.exec_driver_sql(zone_on_node).scalar() == "UTC"
+    else:
+        with table.db.begin() as conn:
+            conn.exec_driver_sql("SELECT set_config('timezone', 'America/Lima', true)")
+            table.db.dialect.connector.after_begin(conn, table.db, own=False)
+            assert conn.exec_driver_sql(zone_on_node).scalar() == "America/Lima"
     for node in citus.nodes(database.parsed)[1:] if citus_mode == "cluster" else ():
         citus.run(node, "SET citus.enable_ddl_propagation = off", f"ALTER DATABASE {node.database} RESET ALL")
 

@@ -100,6 +100,7 @@ CALLS = {
     "limits.set": call("bank", concurrency=2),
     "limits.reset": call("bank"),
     **dict.fromkeys(["queues.pause", "queues.resume"], call("reminders")),
+    **dict.fromkeys(["queues.dead_rows", "queues.purge", "queues.replay"], call("inbox")),
     **{f"schedules.{name}": call("stored") for name in ("delete", "get", "run")},
     **{f"schedules.{name}": call("declared") for name in ("accept", "forget", "pause", "resume")},
     "schedules.put": call("billing.tasks.yearly", local, "@daily"),
