@@ -17,7 +17,7 @@ import sqlalchemy as sa
 from bench.drain import cpu_s
 from bench.places import Place, place, settle_down
 
-PYTHON = os.environ.get("ROWLOCK_TEST_DJANGO_PYTHON", sys.executable)  # django-ox needs Python 3.12
+PYTHON = os.environ.get("ROWLOCK_TEST_DJANGO_PYTHON", sys.executable)
 CONCURRENCY = 4
 TASKS = ("noop", "query")
 

@@ -59,7 +59,7 @@ def cpu_s(pid: int) -> float | None:
         return (
             sum(int((task / "schedstat").read_text().split()[0]) for task in Path(f"/proc/{pid}/task").iterdir()) / 1e9
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

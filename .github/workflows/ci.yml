@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-latest
     # Debian 12 has the versions of PostgreSQL, MariaDB and SQLite that docs/is-it-for-me/stability.md names.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=6g # tests kill process trees, and keep throw-away servers in /dev/shm
     # On two cores, `rest` takes 20 to 40 minutes. Installing the packages, MySQL and .venv takes a few more.
     timeout-minutes: 90
@@ -57,7 +57,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m venv .venv
       - run: ${{ matrix.python }} -m pip install --constraint requirements-dev.txt .
       - run: ${{ matrix.python }} -m rowlock demo

@@ -16,13 +16,13 @@ jobs:
     name: ${{ matrix.part }}
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=6g --privileged # a few kill tests and chaos faults create namespaces and mounts
     timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
-        part: [kill, chaos, slow, repeats, rest-on-oldest, snapshot-isolation, citus-statements, django, clusters]
+        part: [kill, chaos, slow, repeats, rest-in-utc, snapshot-isolation, citus-statements, django, clusters]
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
@@ -37,7 +37,7 @@ jobs:
     name: ${{ matrix.leg }}
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=6g
     timeout-minutes: 45
     strategy:
@@ -47,8 +47,7 @@ jobs:
           - lowest
           - sqlalchemy # its newest release or pre-release
           - celery # the same
-          - python=oldest # the Python legs use the newest dependencies, not the lock file
-          - python=newest
+          - newest # all dependencies, instead of those of the lock file
           - postgresql=13
           - postgresql=18
           - mysql=8.0.19
@@ -74,7 +73,7 @@ jobs:
   citus:
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=6g
     timeout-minutes: 45
     services:

@@ -14,15 +14,14 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace as Row
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from chaos.causes import Causes
 
-T = TypeVar("T")
 ITEM_DEFAULTS = dict.fromkeys(("key", "delay", "run_at", "expires", "timeout", "lock", "queue", "priority", "headers"))
 
 
-def group(values: Iterable[T], key: Callable[[T], Any]) -> defaultdict[Any, list[T]]:
+def group[T](values: Iterable[T], key: Callable[[T], Any]) -> defaultdict[Any, list[T]]:
     groups = defaultdict(list)
     for value in values:
         groups[key(value)].append(value)

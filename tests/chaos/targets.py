@@ -261,7 +261,7 @@ def from_url(text: str) -> Target:
     """Return the target for a user's URL. Raises `own.CannotStart`."""
     try:
         url = make_url(text)
-    except (sa.exc.ArgumentError, ValueError):
+    except sa.exc.ArgumentError, ValueError:
         raise own.CannotStart("the URL can't be parsed. Write it as postgresql://user:password@host/database") from None
     match url.get_backend_name():
         case "sqlite":

@@ -91,7 +91,7 @@ def test_an_id_that_no_column_holds_is_refused(calls: PublicCalls) -> None:
         for value in (2**63, -(2**64), 10**5000, str(2**63), "9" * 5000):
             try:
                 parameter.call([value] if parameter.name == "ids" else value)
-            except (NotFound, ArgumentError):
+            except NotFound, ArgumentError:
                 continue
             except Exception as error:
                 wrong.append(f"{parameter} raised {type(error).__name__}")

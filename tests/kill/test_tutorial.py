@@ -157,7 +157,7 @@ def test_the_tutorial_works_from_a_clean_clone(people: list[Newcomer], tmp_path:
     clone, folder = tmp_path / "rowlock", tmp_path / "shop"
     folder.mkdir()
     subprocess.run(["git", "clone", "-q", str(ROOT), str(clone)], check=True, timeout=120)
-    made = subprocess.run(["make", "venv", "ON=default"], cwd=clone, capture_output=True, text=True, timeout=900)
+    made = subprocess.run(["make", "venv"], cwd=clone, capture_output=True, text=True, timeout=900)
     assert made.returncode == 0, made.stdout + made.stderr
     people.append(person := Newcomer(pages.tutorial(clone), clone / ".venv" / "bin", folder))
     where = person.runs(["python", "-c", "import rowlock; print(rowlock.__file__)"])

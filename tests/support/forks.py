@@ -23,7 +23,7 @@ def die_after(engine: sa.Engine, pattern: str) -> None:
 def forked(work: Callable[[], object]) -> int:
     """Run `work` in a child process and return its pid."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12+ warns when a process with threads forks
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns when a process with threads forks
         if pid := os.fork():
             return pid
     try:

@@ -278,7 +278,7 @@ class Proxy:
             return await self._refuse_login(reader, writer)
         try:
             from_server, to_server = await self._connect()
-        except (OSError, asyncio.CancelledError):  # the server is down, or the proxy ends
+        except OSError, asyncio.CancelledError:  # the server is down, or the proxy ends
             return _reset(writer)
         link = _Link(writer, to_server)
         if len(self._links) >= self.max_connections:

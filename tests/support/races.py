@@ -16,15 +16,13 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
-from typing import Self, TypeVar
+from typing import Self
 
 import sqlalchemy as sa
 
 from support import busy
 from support.databases import Database
 from support.waiting import BOUND, wait_until
-
-T = TypeVar("T")
 
 
 def patient(database: Database, **job: object) -> dict[str, object]:
@@ -130,7 +128,7 @@ def each_gap() -> Iterator[Callable[[Callable[[], object]], AbstractContextManag
             return
 
 
-def in_background(function: Callable[[], T]) -> Future[T]:
+def in_background[T](function: Callable[[], T]) -> Future[T]:
     """Run the function on a new thread and return a future."""
     future: Future[T] = Future()
 

@@ -6,9 +6,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
-T = TypeVar("T")
 BOUND = 20.0  # seconds; generous, because a successful wait returns early
 
 
@@ -16,7 +14,7 @@ class TookTooLong(AssertionError):
     """A condition didn't become true before the timeout."""
 
 
-def wait_until(predicate: Callable[[], T], timeout: float = BOUND, what: str | Callable[[], str] = "") -> T:
+def wait_until[T](predicate: Callable[[], T], timeout: float = BOUND, what: str | Callable[[], str] = "") -> T:
     """Poll `predicate` until it is truthy and return its value. `what` is for the timeout message."""
     start = time.monotonic()
     while not (answer := predicate()):
@@ -26,7 +24,7 @@ def wait_until(predicate: Callable[[], T], timeout: float = BOUND, what: str | C
     return answer
 
 
-async def wait_until_async(
+async def wait_until_async[T](
     predicate: Callable[[], T | Awaitable[T]], timeout: float = BOUND, what: str | Callable[[], str] = ""
 ) -> T:
     """`wait_until` on an event loop; the predicate may be a plain function or a coroutine function."""
@@ -103,7 +101,7 @@ def barrier(parties: int, timeout: float = BOUND) -> threading.Barrier:
     return threading.Barrier(parties, timeout=timeout)
 
 
-def in_threads(*functions: Callable[[], T], timeout: float = BOUND) -> list[T]:
+def in_threads[T](*functions: Callable[[], T], timeout: float = BOUND) -> list[T]:
     """Run the functions concurrently on threads. Return their results or raise the first error."""
     start, answers, failures = barrier(len(functions), timeout), {}, []
 

@@ -95,7 +95,7 @@ def has(owner: str, name: str) -> bool:
     # That finds neither a parameter, nor a name in a string, nor an attribute that compiled code sets.
     try:
         path = Path(inspect.getfile(pkgutil.resolve_name(owner)))
-    except (ImportError, AttributeError, TypeError):  # the owner is gone, or built into Python
+    except ImportError, AttributeError, TypeError:  # the owner is gone, or built into Python
         return False
     if path.suffix == ".py":
         return re.search(rf'^ +{name}[=:].*,$|= "{name}"$', path.read_text(), re.MULTILINE) is not None

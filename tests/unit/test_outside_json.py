@@ -68,7 +68,7 @@ class Open(BaseModel, extra="allow"):
 
 
 class Tree(BaseModel, strict=True):
-    a: "list[Tree] | UUID | bytes" = b""
+    a: "list[Tree] | UUID | bytes" = b""  # noqa: UP037 - a quoted one is the case
 
 
 ODD_VALUES = ["NaN", "1e400", "9.950000000000000000001", str(10**30), '"\\ud800"', '"2030-01-01T00:00:00"', "{"]

@@ -18,7 +18,6 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
 from rowlock.model.payload.codec import wire_type
@@ -26,7 +25,7 @@ from rowlock.model.payload.containers import NESTING_LIMIT
 
 T = TypeVar("T")
 UserNo = NewType("UserNo", int)
-Tags = TypeAliasType("Tags", list[str])
+type Tags = list[str]
 EAST = timezone(timedelta(hours=5, minutes=30))
 
 

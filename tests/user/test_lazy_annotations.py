@@ -1,8 +1,7 @@
-"""Programs for Python 3.14, where a name under TYPE_CHECKING needs no quotes. Here, that name is `Decimal`."""
+"""Programs in which a name under TYPE_CHECKING needs no quotes. Here, that name is `Decimal`."""
 
 from __future__ import annotations
 
-import sys
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +12,6 @@ from support.zygote import run_python
 
 pytestmark = [
     pytest.mark.rest,
-    pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14 on"),
 ]
 
 Run = Callable[[str], None]

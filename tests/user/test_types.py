@@ -37,7 +37,7 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> Report:
         shutil.copy(path, project)
     options: dict[str, Any] = {
         "typeCheckingMode": "strict",
-        "pythonVersion": "3.11",
+        "pythonVersion": "3.15",
         # A missing `await` must be reported.
         "reportUnusedCoroutine": "error",
         # The examples declare jobs in their own classes and functions and never use them.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from types import EllipsisType
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from rowlock.admin.filters import checked_by, checked_change_limit, refuse_none
 from rowlock.errors import ArgumentError, NotFound
@@ -19,8 +19,6 @@ from rowlock.store.connections.operation import DbCall, Operation
 from rowlock.store.connections.registry import get_database
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.setup.app_view import AppView
-
-T = TypeVar("T")
 
 
 class RowOptions(TypedDict, total=False):
@@ -87,7 +85,9 @@ def change_dead_rows(
     return Write(app._binding, db, operation, detached=True, has_changed=lambda result: bool(result) and not dry_run)
 
 
-def unless_queue_table(app: AppView, db: Database, queue: object, action: Action, change: Operation[T]) -> Operation[T]:
+def unless_queue_table[T](
+    app: AppView, db: Database, queue: object, action: Action, change: Operation[T]
+) -> Operation[T]:
     """Run a change of jobs. Raises `ArgumentError` for a replay or purge of a `queue` that has only rows."""
     if action in {Action.REPLAY, Action.PURGE} and (advice := table_queue_advice(app, db, queue, action)):
         in_queue = records.Filter(values={"queue": queue})  # an enqueue can name any queue

@@ -60,7 +60,7 @@ def warn_of_newer() -> None:
 def _has(path: str, name: str) -> bool:
     try:
         owner: Any = pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     # An instance's attribute is only in the code that sets it.
     functions = map(inspect.unwrap, filter(inspect.isfunction, (owner, *vars(owner).values())))

@@ -29,21 +29,23 @@ if TYPE_CHECKING:
     from rowlock.store.admin.records import JobRecord
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
-Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", help=_IDS_HELP, show_default=False)]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", description=_IDS_HELP, show_default=False)]
 MaxOption = Annotated[
     int | None,
-    typer.Option("--limit", min=1, max=MAX_ID, help="Change at most this many jobs, oldest first.", show_default=False),
+    typer.Option(
+        "--limit", ge=1, le=MAX_ID, description="Change at most this many jobs, oldest first.", show_default=False
+    ),
 ]
-Runnable = Annotated[bool, typer.Option("--runnable", help="Only blocked jobs that this program can now run.")]
+Runnable = Annotated[bool, typer.Option("--runnable", description="Only blocked jobs that this program can now run.")]
 Restart = Annotated[
-    bool, typer.Option("--restart", help="Delete saved steps, signals and values, so that all steps run again.")
+    bool, typer.Option("--restart", description="Delete saved steps, signals and values, so that all steps run again.")
 ]
 _FORCE_HELP = (
     "For replay, also retry the failed step that `jobs explain` names, or overrule the check that has stopped a "
     "workflow. For cancel, interrupt a step. For cancel, purge and --restart, drop a saga's compensations."
 )
-Force = Annotated[bool, typer.Option("--force", help=_FORCE_HELP)]
-To = Annotated[int, typer.Option("--to", min=0, max=PRIORITY_MAX, help="The new priority. Smaller runs first.")]
+Force = Annotated[bool, typer.Option("--force", description=_FORCE_HELP)]
+To = Annotated[int, typer.Option("--to", ge=0, le=PRIORITY_MAX, description="The new priority. Smaller runs first.")]
 _VERBS_BY_OPTION = {
     "runnable": {"replay"},
     "restart": {"replay"},
@@ -51,8 +53,10 @@ _VERBS_BY_OPTION = {
     "to": {"prioritize"},
 }
 """The options that only some verbs have."""
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing. Count the jobs, and list their errors.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask for confirmation.")]
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", description="Change nothing. Count the jobs, and list their errors.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", description="Don't ask for confirmation.")]
 
 
 def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]:

@@ -23,18 +23,22 @@ if TYPE_CHECKING:
     from rowlock.store.admin.dead_rows import RowsResult
 
 Name = Annotated[
-    str, typer.Argument(metavar="QUEUE", help="The subscription's name, as in `queues list`.", show_default=False)
+    str,
+    typer.Argument(metavar="QUEUE", description="The subscription's name, as in `queues list`.", show_default=False),
 ]
-Payload = Annotated[bool, typer.Option("--payload", help="Show the payloads, too. They may contain secrets.")]
+Payload = Annotated[bool, typer.Option("--payload", description="Show the payloads, too. They may contain secrets.")]
 Ids = Annotated[
     list[str] | None,
-    typer.Option("--id", metavar="ID", help="Only the row with this id. Can be repeated.", show_default=False),
+    typer.Option("--id", metavar="ID", description="Only the row with this id. Can be repeated.", show_default=False),
 ]
 MaxOption = Annotated[
-    int | None, typer.Option("--limit", min=1, max=MAX_ID, help="Change at most this many rows.", show_default=False)
+    int | None,
+    typer.Option("--limit", ge=1, le=MAX_ID, description="Change at most this many rows.", show_default=False),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many rows would be changed.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before the rows are changed.")]
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", description="Change nothing, and say how many rows would be changed.")
+]
+Yes = Annotated[bool, typer.Option("--yes", "-y", description="Don't ask before the rows are changed.")]
 
 
 @exit_on_error

@@ -16,7 +16,8 @@ Input = Annotated[
         "--input",
         metavar="PATH",
         show_default=False,
-        help="A folder of Markdown, or one file. Can be repeated. By default, a few articles that come with Rowlock.",
+        description="A folder of Markdown, or one file. Can be repeated. By default, a few articles "
+        "that come with Rowlock.",
     ),
 ]
 Output = Annotated[
@@ -25,10 +26,12 @@ Output = Annotated[
         "--output",
         metavar="DIR",
         show_default=False,
-        help="Where to keep the database and the pages. The default is a temporary directory.",
+        description="Where to keep the database and the pages. The default is a temporary directory.",
     ),
 ]
-Web = Annotated[bool, typer.Option("--web", help="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")]
+Web = Annotated[
+    bool, typer.Option("--web", description="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")
+]
 
 
 @exit_on_error

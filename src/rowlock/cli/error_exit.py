@@ -5,16 +5,12 @@ from __future__ import annotations
 import functools
 import traceback
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import typer
 
 from rowlock.cli import output
 from rowlock.errors import RowlockError
 from rowlock.model.messages.masking import mask_urls
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class CommandError(RowlockError):
@@ -35,14 +31,14 @@ def shows_tracebacks() -> bool:
     return _Debug.is_on
 
 
-def exit_on_error(command: Callable[P, T]) -> Callable[P, T]:
+def exit_on_error[**P, T](command: Callable[P, T]) -> Callable[P, T]:
     """Wrap a command so that every error ends it with a message and exit code 1."""
 
     @functools.wraps(command)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return command(*args, **kwargs)
-        except (typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError):
+        except typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError:
             raise
         except Exception as error:  # noqa: BLE001 - the top-level error handler
             print_error(error)

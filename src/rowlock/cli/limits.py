@@ -15,12 +15,12 @@ from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_ch
 if TYPE_CHECKING:
     from rowlock.store.admin.limits import LimitInfo
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The limit's name.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="NAME", description="The limit's name.", show_default=False)]
 Concurrency = Annotated[
-    int | None, typer.Option("--concurrency", min=0, help="How many jobs can run at once.", show_default=False)
+    int | None, typer.Option("--concurrency", ge=0, description="How many jobs can run at once.", show_default=False)
 ]
 Rate = Annotated[
-    int | None, typer.Option("--rate", min=0, help="How many jobs can start per window.", show_default=False)
+    int | None, typer.Option("--rate", ge=0, description="How many jobs can start per window.", show_default=False)
 ]
 
 

@@ -16,7 +16,7 @@ from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_ch
 if TYPE_CHECKING:
     from rowlock.admin.queues import QueueInfo
 
-Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="QUEUE", description="The queue's name.", show_default=False)]
 
 
 @exit_on_error

@@ -59,13 +59,13 @@ class _Group(TyperGroup):
 def _build_group(help: str, **commands: Callable[..., Any]) -> typer.Typer:
     group = typer.Typer(
         cls=_Group,
-        help=help,
+        description=help,
         no_args_is_help=True,
         pretty_exceptions_enable=False,  # Typer's tracebacks show local variables
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     for name, command in commands.items():
-        group.command(name.replace("_", "-"), cls=_Command, help=help_text(command))(command)
+        group.command(name.replace("_", "-"), cls=_Command, description=help_text(command))(command)
     return group
 
 
@@ -160,10 +160,11 @@ def _print_version(is_requested: bool) -> None:
 @root.callback()
 def common(
     version: Annotated[
-        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, description="Show the version and exit."),
     ] = False,
     debug: Annotated[
-        bool, typer.Option("--debug", help="Show the traceback of a failure. Allowed in any position.")
+        bool, typer.Option("--debug", description="Show the traceback of a failure. Allowed in any position.")
     ] = False,
 ) -> None:
     """Declare the global options. The help text is `_HELP`, not this docstring."""

@@ -67,7 +67,7 @@ def django_errors(wrapper: Any) -> Generator[None]:
     """Treat a failed statement as the ORM does: mark `atomic()` for rollback, and raise one of `django.db`'s errors."""
     try:
         yield
-    except (DatabaseBusy, DatabaseUnavailable, LoginRefused):  # these leave the caller's transaction usable
+    except DatabaseBusy, DatabaseUnavailable, LoginRefused:  # these leave the caller's transaction usable
         raise
     except Exception as error:
         if wrapper.in_atomic_block and (isinstance(error, DBAPIError) or isinstance(error.__cause__, DBAPIError)):

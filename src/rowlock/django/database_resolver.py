@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, override
 
 from django.db import connections
-from typing_extensions import override
 
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.database import DjangoDatabase

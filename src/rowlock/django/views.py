@@ -81,7 +81,7 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
     }
     try:
         body = request.body
-    except (ValueError, UnreadablePostError):
+    except ValueError, UnreadablePostError:
         raise BadRequest("The request is incomplete, or its Content-Length isn't a number.") from None
     return async_to_sync(_call)(scope, body)
 

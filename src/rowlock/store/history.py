@@ -74,7 +74,7 @@ class Counters(NamedTuple):
 
     def minus(self, earlier: Counters) -> Counters:
         """Return what was counted since `earlier`."""
-        return Counters.of(map(operator.sub, self.numbers, earlier.numbers))
+        return Counters.of(map(operator.sub, self.numbers, earlier.numbers, strict=True))
 
     def run_time(self, percent: int) -> timedelta | None:
         """Estimate a percentile of the handler's run time. Return None if no handler has ended."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, override
 
 from sqlalchemy import DateTime, String
 from sqlalchemy.dialects import mysql
 from sqlalchemy.engine import Dialect
 from sqlalchemy.types import TypeDecorator, TypeEngine
-from typing_extensions import override
 
 LATEST = datetime(9000, 1, 1, tzinfo=UTC)
 """A decoder refuses later times if durations are added to them, because the sum could overflow."""

@@ -125,7 +125,7 @@ class TokenGuard:
         """The path of the pages and the cookie. Browsers send a cookie to every port, so the path must be secret."""
         try:
             name = getpass.getuser()
-        except (KeyError, OSError):  # containers can run as a user without a name
+        except KeyError, OSError:  # containers can run as a user without a name
             name = "local"
         self._access = Access(name, act=True, payloads=True)
 
@@ -156,7 +156,7 @@ def is_https(request: Request) -> bool:
 def cookie_of(request: Request, name: str) -> str:
     """Return one of the dashboard's cookies, or "". Their values are URL-safe, so they are never in quotes.
 
-    `request.cookies` would unquote all cookies. That can take seconds before Python 3.11.10 and 3.12.6 (CVE-2024-7592).
+    In an older Starlette, `request.cookies` reads only the first of several headers.
     """
     header = ";".join(request.headers.getlist("cookie"))
     values = re.findall(f"; *{name}=([^;]*)", f";{header}")

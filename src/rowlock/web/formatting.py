@@ -165,6 +165,6 @@ def format_stored(stored: bytes) -> str:
     if len(text) <= MAX_SHOWN_CHARS:
         try:
             return json.dumps(json.loads(text), indent=2, ensure_ascii=False)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return text
     return f"{text[:MAX_SHOWN_CHARS]}…\n({len(text):,} characters in all)"

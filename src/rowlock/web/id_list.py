@@ -48,7 +48,7 @@ def unpack_texts(packed: str, max_ids: int) -> list[str]:
     """Decode the result of `pack_texts`. Raises HTTPException (400) if the list is corrupt."""
     try:
         ids = msgspec.json.decode(_decompress(packed), type=list[str])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise _damaged_error() from None
     if len(ids) > max_ids:
         raise _damaged_error()
@@ -64,7 +64,7 @@ def unpack_times(packed: str) -> dict[str, datetime]:
     """Decode the result of `pack_times`. Raises HTTPException (400) if it is corrupt."""
     try:
         return msgspec.json.decode(_decompress(packed), type=dict[str, Annotated[datetime, msgspec.Meta(tz=True)]])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise _damaged_error() from None
 
 
@@ -78,7 +78,7 @@ def _decompress(packed: str) -> bytes:
     reader = zlib.decompressobj()
     try:
         data = reader.decompress(urlsafe_b64decode(packed), 20 * MAX_IDS)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         raise _damaged_error() from None
     if not reader.eof:
         raise _damaged_error()

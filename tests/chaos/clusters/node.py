@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 import sqlalchemy as sa
@@ -17,7 +17,6 @@ from support.own import OwnServer
 from support.urls import sync_url
 from support.waiting import TookTooLong
 
-T = TypeVar("T")
 TIMEOUT = 170
 """Seconds that a cluster may take for one step, such as an election."""
 
@@ -33,7 +32,7 @@ def _free_ports() -> Iterator[int]:
 PORTS = _free_ports()
 
 
-def wait_for(what: str, condition: Callable[[], T | None]) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None]) -> T:
     """Return the first true value of `condition`. It is polled slowly, because each call opens connections."""
     deadline = time.monotonic() + TIMEOUT
     while not (value := condition()):

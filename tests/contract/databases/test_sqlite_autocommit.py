@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,6 @@ from support.waiting import wait_until_async
 
 pytestmark = [
     pytest.mark.rest,
-    pytest.mark.skipif(sys.version_info < (3, 12), reason="sqlite3 has `autocommit` from Python 3.12 on"),
     pytest.mark.parametrize("autocommit", [False, True]),
 ]
 each_driver = pytest.mark.parametrize("is_async", [False, True], ids=["pysqlite", "aiosqlite"])

@@ -78,7 +78,7 @@ class Flow:
         async with self.turn:
             if timer == "wait_for":
                 await asyncio.wait_for(ctx.astep(name, self.call, name), self.timeout_for(name))
-            elif timer == "inner task":  # as `wait_for` starts one for a helper on Python 3.11
+            elif timer == "inner task":
                 await asyncio.wait_for(asyncio.create_task(self.take(ctx, name)), self.timeout_for(name))
             elif timer == "anyio":
                 with anyio.fail_after(self.timeout_for(name)):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -102,9 +101,7 @@ def test_the_timeout_ends_a_step_that_outlives_a_failed_one(shop: Shop, how: str
                 group.create_task(step)
 
     shop.t.app.on("dead")(lambda _: shop.note("dead"))
-    # Before Python 3.13, a group raises its failure instead of the cancellation. Since then, the timeout counts.
-    refund = ["refund"] if how == "group" and sys.version_info < (3, 13) else []
-    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", *refund, "dead"])
+    assert (run_saga(shop, body), shop.calls) == ("dead", ["begun", "declined", "interrupted", "dead"])
 
 
 def test_the_handler_can_still_cancel_a_branch(shop: Shop) -> None:  # contract: U6

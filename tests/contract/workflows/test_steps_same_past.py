@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -21,7 +21,6 @@ from rowlock.errors import StepFailed
 from rowlock.features.steps import sql
 from support.shop import Shop, only_logic, open_shop
 
-T = TypeVar("T")
 shop = pytest.fixture(open_shop)
 
 
@@ -33,7 +32,7 @@ def raise_(error: BaseException) -> None:
     raise error
 
 
-def same(value: T) -> T:
+def same[T](value: T) -> T:
     return value
 
 
@@ -228,7 +227,7 @@ def test_a_step_that_the_handler_cancels_never_runs_again(shop: Shop, how: str) 
                 async with asyncio.TaskGroup() as group:
                     group.create_task(ctx.astep("slow", work, "slow"))
                     group.create_task(ctx.astep("second", second))
-        except* (TimeoutError, StepFailed):
+        except* TimeoutError, StepFailed:
             await ctx.astep("fallback", work, "fallback")
         await ctx.asleep("pickup", 1)
 

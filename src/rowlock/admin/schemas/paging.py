@@ -13,7 +13,7 @@ from datetime import datetime
 from itertools import islice
 from operator import attrgetter
 from time import monotonic
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from rowlock.admin.filters import checked_by
 from rowlock.admin.schemas.scope import Scope
@@ -36,7 +36,7 @@ class _Page(Protocol[T_co]):
     def next(self) -> int | None: ...
 
 
-class MergedPage(NamedTuple, Generic[T]):
+class MergedPage[T: (JobRecord, AuditEntry)](NamedTuple):
     """The items with their database names, and the cursor of the next page, or None on the last one."""
 
     items: list[tuple[str, T]]

@@ -7,7 +7,6 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from operator import attrgetter
-from typing import TypeVar
 
 from rowlock.admin.queues import QueueInfo
 from rowlock.store.admin.bulk import BulkResult
@@ -18,7 +17,6 @@ from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.workers import WorkerInfo
 
-T = TypeVar("T")
 FAILURE_KEY = attrgetter("job", "state", "category", "error_class")
 
 
@@ -30,7 +28,7 @@ class SharedFailure(FailureSummary):
     """The database names of these schemas. `latest` is in the first."""
 
 
-def group_across_schemas(
+def group_across_schemas[T](
     by_schema: Mapping[str, Iterable[T]], key: Callable[[T], Hashable]
 ) -> list[list[tuple[str, T]]]:
     """Return the groups of items with the same key. Each item comes with its database name."""

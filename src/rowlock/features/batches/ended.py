@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Self
-
-from typing_extensions import override
+from typing import Self, override
 
 from rowlock.model.payload.late_argument import LateArgument
 

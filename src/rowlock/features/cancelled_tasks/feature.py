@@ -8,9 +8,7 @@ a job for it (`announcements.py`). That worker may belong to a program without C
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from rowlock.model.jobs.enqueue_options import NOTES_QUEUE
 from rowlock.worker.feature import Feature, ServiceContext

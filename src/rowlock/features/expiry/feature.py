@@ -11,9 +11,7 @@ may have been claimed or been given more time.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from rowlock.worker.feature import Feature, ServiceContext
 

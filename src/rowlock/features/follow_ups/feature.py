@@ -12,9 +12,7 @@ rows stay for a later poll.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
-
-from typing_extensions import override
+from typing import TYPE_CHECKING, override
 
 from rowlock.store import schema
 from rowlock.worker.feature import Feature, ServiceContext

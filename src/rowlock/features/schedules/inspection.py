@@ -196,7 +196,7 @@ def _arguments(own: ScheduleDefinition | None, rows: Sequence[ScheduleRow]) -> s
     """Return the declared or else the stored arguments, or None if they can't be read."""
     try:
         request = own.call()._request if own else StoredCall.decode(rows[0].request)
-    except (DecodeError, RecursionError):
+    except DecodeError, RecursionError:
         return None
     return request.payload
 

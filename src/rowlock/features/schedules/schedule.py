@@ -126,7 +126,7 @@ def decode_schedule(text: str) -> Schedule | None:
         ]
         bounds = {name: datetime.fromisoformat(stored[name]) for name in _BOUNDS if name in stored}
         return schedule_of(triggers, stored | bounds, where="stored schedule")
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, DeclarationError):
+    except ValueError, TypeError, LookupError, AttributeError, RecursionError, DeclarationError:
         return None
 
 

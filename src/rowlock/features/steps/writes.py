@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from itertools import count
-from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import msgspec
 from sqlalchemy import select
@@ -48,7 +48,7 @@ last_wait: ContextVar[str] = ContextVar("rowlock_last_wait", default="")
 """The wait that the current task has passed last. Another task's wait would come at another moment in each attempt."""
 
 
-class Repeatable(NamedTuple, Generic[T]):
+class Repeatable[T](NamedTuple):
     """An enqueue or a signal."""
 
     labels: Sequence[str]
@@ -237,7 +237,7 @@ def writes_of(attempt: Any) -> Writes:
     return attempt._writes  # noqa: SLF001
 
 
-def once(db: Database, write: Repeatable[T]) -> Operation[T]:
+def once[T](db: Database, write: Repeatable[T]) -> Operation[T]:
     """Return the operation of a write. In a handler, outside of its steps, it leaves out what is already done."""
     attempt = current.get()
     if attempt is None or inside_step.get() is not None:
@@ -321,7 +321,7 @@ def note_missed_receiver(job: str) -> None:
         writes_of(attempt).missed_receivers.add(job)
 
 
-def noting(write: Callable[[Connection], T], note: Note[T] | None) -> Callable[[Connection], T]:
+def noting[T](write: Callable[[Connection], T], note: Note[T] | None) -> Callable[[Connection], T]:
     """Return a function that makes a write, and saves its result on the same connection."""
 
     def write_and_note(conn: Connection) -> T:

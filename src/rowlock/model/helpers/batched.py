@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def batched(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    """Yield consecutive slices of at most `size` items. `itertools.batched` needs Python 3.12."""
+def batched[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    """Yield consecutive slices of at most `size` items. Unlike `itertools.batched`, a list yields lists."""
     return (items[first : first + size] for first in range(0, len(items), size))

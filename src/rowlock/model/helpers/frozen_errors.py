@@ -44,7 +44,7 @@ class FrozenErrorGuard:
                 raise
 
 
-def keeps_frozen_errors(function: F) -> F:
+def keeps_frozen_errors[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function that returns a context manager for a user's block. Inner managers then need nothing."""
 
     @wraps(function)

@@ -1,6 +1,6 @@
 """Read signatures and annotations. No other module does, and `make check` enforces that.
 
-From Python 3.14 on, a name under `TYPE_CHECKING` needs no quotes, and the usual ways to read a signature raise
+A name under `TYPE_CHECKING` needs no quotes, and the usual ways to read a signature raise
 NameError for it. So reading has two steps here. The first leaves such a name as a forward reference. The second
 evaluates one annotation, and is only for those that Rowlock needs.
 """
@@ -9,13 +9,10 @@ from __future__ import annotations
 
 import ast
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable, Mapping
 from types import FunctionType, SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
 
 # --- reading --------------------------------------------------------------------------------------------------
 
@@ -34,16 +31,12 @@ def inspect_signature(function: Callable[..., Any], *, follow_wrapped: bool = Tr
         TypeError: `function` isn't callable.
         ValueError: It has no signature, like some builtins.
     """
-    if sys.version_info >= (3, 14):
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def annotations_of(owner: type | FunctionType) -> dict[str, Any]:
     """Return a function's or a class's own annotations, unresolved. Those of a TypedDict include the inherited ones."""
-    if sys.version_info >= (3, 14):
-        return inspect.get_annotations(owner, format=Format.FORWARDREF)
-    return inspect.get_annotations(owner)
+    return inspect.get_annotations(owner, format=Format.FORWARDREF)
 
 
 # --- evaluating: NameError for an undefined name, and whatever else an annotation's code raises -----------------
@@ -71,7 +64,7 @@ def evaluate_field(cls: type, name: str, names: Mapping[str, Any] | None = None,
     body = {
         "__annotations__": {name: annotations_of(base)[name]},
         "__module__": base.__module__,
-        "__type_params__": getattr(base, "__type_params__", ()),
+        "__type_params__": base.__type_params__,
     }
     hint = get_type_hints(type(base.__name__, (), body), localns=names, include_extras=include_extras)[name]
     _evaluate_aliases(hint, set())
@@ -84,7 +77,7 @@ def evaluate_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def is_type_alias(hint: Any) -> bool:
-    """Return whether this is a `type X = …` of Python 3.12, or its counterpart in `typing_extensions`."""
+    """Return whether this is a `type X = …`, or its counterpart in `typing_extensions`."""
     return type(hint).__name__ == "TypeAliasType"
 
 
@@ -93,13 +86,12 @@ def _require_defined(owner: type | FunctionType, name: str) -> None:
 
     `get_type_hints` would miss a forward reference that has ended up inside an object, as in `Field(le=LIMIT)`.
     """
-    if sys.version_info >= (3, 14):
-        try:
-            inspect.get_annotations(owner)
-        except Exception as error:
-            source = inspect.get_annotations(owner, format=Format.STRING).get(name, "")
-            if isinstance(error, NameError) and error.name in _names_in(source):
-                raise
+    try:
+        inspect.get_annotations(owner)
+    except Exception as error:
+        source = inspect.get_annotations(owner, format=Format.STRING).get(name, "")
+        if isinstance(error, NameError) and error.name in _names_in(source):
+            raise
 
 
 def _names_in(source: str) -> set[str]:

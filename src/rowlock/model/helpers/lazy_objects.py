@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from types import ModuleType
-from typing import Any, TypeGuard, TypeVar
-
-T = TypeVar("T")
+from typing import Any, TypeGuard
 
 
-def has_type(value: object, cls: type[T]) -> TypeGuard[T]:
+def has_type[T](value: object, cls: type[T]) -> TypeGuard[T]:
     """Like `isinstance`, which would ask a lazy object for the class of its value."""
     return issubclass(type(value), cls)
 

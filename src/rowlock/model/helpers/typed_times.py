@@ -39,6 +39,6 @@ def parse_time(text: str, *, what: str, default_zone: tzinfo | None) -> datetime
         time = datetime.fromisoformat(f"{parts['date'].upper()}T{clock}{offset}")
         if zone := time.tzinfo or default_zone:
             return time.replace(tzinfo=zone).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ArgumentError(f"{refused} isn't a time, because one of its numbers is out of range.") from None
     raise ArgumentError(f"{refused} has no zone. Pass a time with a zone, such as 2027-01-31T09:00Z.")

@@ -38,7 +38,7 @@ def returns_value(job: Job[Any, Any]) -> bool:
         return returned is not None
     try:
         function = ast.parse(textwrap.dedent(inspect.getsource(job.handler))).body[0]
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return False
     return any(map(_has_return_value, ast.iter_child_nodes(function)))
 

@@ -31,5 +31,5 @@ def split_scheduled_time(stored: str | None) -> tuple[datetime | None, Mapping[s
     headers = dict(headers_of(stored))
     try:
         return datetime.fromisoformat(headers.pop(SCHEDULED_HEADER)), headers
-    except (KeyError, ValueError):  # damaged headers don't fail an attempt
+    except KeyError, ValueError:  # damaged headers don't fail an attempt
         return None, stored

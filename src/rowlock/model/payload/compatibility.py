@@ -166,7 +166,7 @@ class _Comparison:
         if now == "union":
             return any(part(old, member) for member in new[1])
         if (was in _ARRAYS and now in _ORDERED) or (was == now and was in ("set", "dict", "tuple")):
-            return len(_parts(old)) == len(_parts(new)) and all(map(part, _parts(old), _parts(new)))
+            return len(_parts(old)) == len(_parts(new)) and all(map(part, _parts(old), _parts(new), strict=True))
         if was == now == "tagged":
             return all(name in new[1] and part(member, new[1][name]) for name, member in old[1].items())
         if was == now == "record":

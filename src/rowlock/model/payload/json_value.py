@@ -10,9 +10,7 @@ import re
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
-
-from typing_extensions import override
+from typing import Any, cast, override
 
 from rowlock.model.payload.class_layouts import reader_of
 from rowlock.model.payload.containers import NESTING_LIMIT, each_entry, each_item, refuse_forbidden

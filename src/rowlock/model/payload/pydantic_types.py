@@ -42,7 +42,7 @@ def pydantic_shape(tp: Any, name: str, place: FieldPath) -> Shape:
             raise TypeMismatch("was stored as another type")
         try:
             return adapter.validate_json(msgspec.json.encode(raw))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise TypeMismatch(f"isn't a valid {name}") from None
 
     def encode(value: Any) -> Any:

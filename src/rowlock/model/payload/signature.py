@@ -173,7 +173,7 @@ def resolve_annotation(
 
 
 def plain_type(annotation: Any) -> Any:
-    """Return the type behind `Annotated[…]` and behind Python 3.12's `type X = …`."""
+    """Return the type behind `Annotated[…]` and behind `type X = …`."""
     while True:
         if get_origin(annotation) is Annotated:
             annotation = get_args(annotation)[0]

@@ -10,9 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 SLACK_BYTES = 1024 * 1024
 """A value that is at most this much too large is encoded to its end, so that the error can state its size."""
@@ -36,7 +34,7 @@ class BudgetSpentError(Exception):
     """The name of the part that was being encoded."""
 
 
-def convert_within(max_bytes: int | None, convert: Callable[[Any], T], value: object) -> T:
+def convert_within[T](max_bytes: int | None, convert: Callable[[Any], T], value: object) -> T:
     """Return `convert(value)`, which gets a budget of its own. Raises `BudgetSpentError`."""
     token = _left.set([math.inf if max_bytes is None else max_bytes + SLACK_BYTES])
     try:
@@ -64,7 +62,7 @@ def refund(earlier_balance: float) -> None:
         left[0] = earlier_balance
 
 
-def paying_for_each(values: Iterable[T], item_bytes: int) -> Iterator[T]:
+def paying_for_each[T](values: Iterable[T], item_bytes: int) -> Iterator[T]:
     """Yield the items of an iterable whose length is unknown, and pay for each."""
     earlier = balance()
     for value in values:

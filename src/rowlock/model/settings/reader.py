@@ -138,7 +138,7 @@ def _read_value(node: Node, hint: Any) -> Any:
         value = whole_ms(span) if isinstance(span, timedelta) else value
     try:
         value = msgspec.convert(value, hint, strict=node.variable is None)
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         node.refuse(_rule(info))
     if isinstance(info, StrType) and info.max_length:  # msgspec counts characters, and databases count bytes
         check_text(value, what=f"{node.origin}: {node.path}", high=info.max_length, error_class=SettingsError)

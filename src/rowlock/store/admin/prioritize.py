@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
-from typing_extensions import override
 
 from rowlock.model.attempts.settlement import DEBOUNCED
 from rowlock.store.admin.audit import Action

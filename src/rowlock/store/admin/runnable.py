@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, override
 
 from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
-from typing_extensions import override
 
 from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import ref
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
 from sqlalchemy.orm import Session, scoped_session
-
-T = TypeVar("T")
 
 _COMMENT = r"\s|--[^\n]*\n|/\*.*?\*/"
 _WRITE = re.compile(
@@ -21,7 +19,7 @@ _NO_WRITE = re.compile(
 )
 
 
-class BySession(Generic[T]):
+class BySession[T]:
     """A value for each session, until that session is garbage-collected.
 
     A session's `info` belongs to the application, which may serialize it. And a `WeakKeyDictionary` would need a hash,

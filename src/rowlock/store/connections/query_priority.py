@@ -7,9 +7,8 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import IntEnum, auto
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-T = TypeVar("T")
 MAX_LOCK_WAIT_MS = 5_000
 """The longest lock timeout of a worker's query. It ends before the deadline, so a lock isn't taken for silence."""
 
@@ -49,7 +48,9 @@ def current_query() -> Query | None:
     return None
 
 
-async def with_priority(priority: QueryPriority, statement: Awaitable[T], deadline: asyncio.Timeout | None = None) -> T:
+async def with_priority[T](
+    priority: QueryPriority, statement: Awaitable[T], deadline: asyncio.Timeout | None = None
+) -> T:
     """Await a call of a `Database` on the worker's own connections. Raises `TimeoutError` at the `deadline`."""
     outer = _query.get()
     async with deadline or asyncio.timeout(None) as entered:

@@ -100,7 +100,7 @@ def _parsed(text: str, name: str) -> URL:
     try:
         several = _SEVERAL_HOSTS.fullmatch(text)
         url = _with_hosts(make_url(several[1] + (several[3] or "")), several[2]) if several else make_url(text)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         url = None
     if url is None or (url.password is not None and _UNENCODED_AT.match(text)):
         raise _unreadable(name)

@@ -1,4 +1,4 @@
-"""The attribute `autocommit` that `sqlite3` has from Python 3.12 on, and that SQLAlchemy doesn't look at.
+"""The attribute `autocommit` of `sqlite3`, which SQLAlchemy doesn't look at.
 
 If it is True or False, the driver ignores `isolation_level`. With False, a transaction is always open. With True,
 `commit()` and `rollback()` do nothing.
@@ -7,33 +7,29 @@ If it is True or False, the driver ignores `isolation_level`. With False, a tran
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy.engine import AdaptedConnection
-
-T = TypeVar("T")
 
 
 def is_on(dbapi_connection: Any) -> bool:
     """Return whether a connection has `autocommit=True`."""
-    return sys.version_info >= (3, 12) and _call(dbapi_connection, lambda raw: getattr(raw, "autocommit", None) is True)
+    return _call(dbapi_connection, lambda raw: getattr(raw, "autocommit", None) is True)
 
 
 def unset(dbapi_connection: Any) -> None:
     """Let `isolation_level` control the transactions of one of Rowlock's own connections."""
-    if sys.version_info >= (3, 12):
-        _call(dbapi_connection, _unset)
+    _call(dbapi_connection, _unset)
 
 
 def _unset(raw: Any) -> None:
     if isinstance(getattr(raw, "autocommit", None), bool):
         raw.autocommit = True  # ends the transaction that False keeps open
-        raw.autocommit = vars(sqlite3)["LEGACY_TRANSACTION_CONTROL"]
+        raw.autocommit = sqlite3.LEGACY_TRANSACTION_CONTROL
 
 
-def _call(dbapi_connection: Any, function: Callable[[Any], T]) -> T:
+def _call[T](dbapi_connection: Any, function: Callable[[Any], T]) -> T:
     """Call a function with the connection of `sqlite3`, on the thread that it belongs to."""
     if not isinstance(dbapi_connection, AdaptedConnection):
         return function(dbapi_connection)

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.model.jobs.job import Job
 
-T = TypeVar("T")
 Order = Sequence[Job[Any, Any]]
 """The job of each call, in the order of the calls."""
 TICK = timedelta(microseconds=1)
@@ -24,7 +23,7 @@ TICK = timedelta(microseconds=1)
 _LAST_BUT_ONE = datetime.max.replace(tzinfo=UTC) - TICK
 
 
-def in_call_order(order: Order, by_job: Mapping[Job[Any, Any], Iterable[T]]) -> list[T]:
+def in_call_order[T](order: Order, by_job: Mapping[Job[Any, Any], Iterable[T]]) -> list[T]:
     """Return values that are grouped by job in the order of their calls."""
     if len(by_job) == 1:
         return list(by_job[order[0]])

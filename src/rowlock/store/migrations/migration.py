@@ -10,11 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, override
 
 from sqlalchemy import Column, Connection, func, inspect, select, text
 from sqlalchemy.exc import DBAPIError
-from typing_extensions import override
 
 from rowlock.store import schema
 from rowlock.store.dialects.base import Dialect
@@ -23,7 +22,6 @@ from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
 from rowlock.store.sql_context import SqlContext, database_now
 
-T = TypeVar("T")
 Sql = str | Callable[[Dialect], str]
 """SQL that all databases understand, or a function that writes it for a dialect."""
 MAX_TRIES = 5
@@ -222,7 +220,7 @@ class DropIndex(SchemaChange):
         return db.dialect.catalog.online_ddl.drop_index(db.dialect.in_schema(db, ""), self.table, self.name)
 
 
-def with_retries(
+def with_retries[T](
     conn: Connection, db: SqlContext, work: Callable[[Connection, SqlContext], T], lock_wait_s: float
 ) -> T:
     """Run a part of an upgrade. Try again if it gets no lock in `lock_wait_s`, or if a cluster interrupts it."""

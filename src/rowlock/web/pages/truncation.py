@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from heapq import nsmallest
-from typing import Any, TypeVar
+from typing import Any
 
 from rowlock.admin.queues import QueueInfo
 from rowlock.store.admin.counts import MAX_ROWS, OTHERS
 
-T = TypeVar("T")
 _NEVER = datetime.max.replace(tzinfo=UTC)
 
 
-def cut_rows(rows: Sequence[T], *orders: Callable[[T], Any], limit: int = MAX_ROWS) -> list[T]:
+def cut_rows[T](rows: Sequence[T], *orders: Callable[[T], Any], limit: int = MAX_ROWS) -> list[T]:
     """Return the rows that are among the first `limit` in any of these sort orders. They keep their own order."""
     kept = {id(row) for order in orders for row in nsmallest(limit, rows, key=order)}
     return [row for row in rows if id(row) in kept]

@@ -46,7 +46,7 @@ class Abort:
         """Run `acounts` on the worker's loop, from the thread of a sync handler."""
         try:
             return asyncio.run_coroutine_threadsafe(self.acounts(timeout_s), loop).result(2 * timeout_s)
-        except (RuntimeError, TimeoutError, CancelledError):  # the event loop has stopped
+        except RuntimeError, TimeoutError, CancelledError:  # the event loop has stopped
             return False
 
     async def acounts(self, timeout_s: float) -> bool:

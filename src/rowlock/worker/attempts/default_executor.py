@@ -14,10 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, override
 from weakref import WeakKeyDictionary
-
-from typing_extensions import override
 
 from rowlock.model.messages.log import log
 from rowlock.worker.attempts.stray_tasks import TaskOwner, current

@@ -11,15 +11,12 @@ from threading import Thread
 from types import FrameType, TracebackType
 from typing import Any
 
-from rowlock.worker.monitoring.frames import reading_frames
-
 
 def stack_of(runner: Thread | asyncio.Task[Any] | None) -> TracebackType | None:
     """Return the calls that a thread or a waiting task is in, as a traceback. None if it isn't running."""
     if runner is None:
         return None
-    with reading_frames():
-        frames = _frames_of_thread(runner) if isinstance(runner, Thread) else list(_frames_of_task(runner))
+    frames = _frames_of_thread(runner) if isinstance(runner, Thread) else list(_frames_of_task(runner))
     stack = None
     for frame in reversed(frames):
         stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)

@@ -65,7 +65,7 @@ def memory_mb() -> float:
     """Return the resident set size in MB. Without /proc, as on macOS, return its peak."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         import resource
 
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
@@ -12,11 +12,10 @@ from rowlock.store.connections.query_priority import QueryPriority, with_priorit
 if TYPE_CHECKING:
     from rowlock.store.connections.database import Database
 
-T = TypeVar("T")
 RETRY_S = 0.5
 
 
-async def with_timeout(
+async def with_timeout[T](
     db: Database, statement: Awaitable[T], seconds: float, priority: QueryPriority | None = None
 ) -> T:
     """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
@@ -43,8 +42,7 @@ def no_answer(db: Database, seconds: float) -> DatabaseUnavailable:
 async def end_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     """Cancel tasks until all of them have ended.
 
-    Cancelling once isn't always enough. Before Python 3.12, `asyncio.wait_for` swallows a cancellation that arrives
-    just as its task finishes. Drivers use `wait_for` to connect, so a cancelled task could keep running.
+    Cancelling once isn't always enough. A driver can swallow a cancellation, so a cancelled task could keep running.
     """
     left = set(tasks)
     while left:

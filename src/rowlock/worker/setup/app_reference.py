@@ -34,7 +34,7 @@ class AppReference(NamedTuple):
                     return cls(parsed[1], parsed[2], ([ast.literal_eval(each) for each in args], named))
                 case _:
                     return None
-        except (SyntaxError, ValueError, TypeError):
+        except SyntaxError, ValueError, TypeError:
             return None
 
     def resolve(self, module: ModuleType) -> object:

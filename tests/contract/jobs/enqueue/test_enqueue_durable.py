@@ -82,7 +82,7 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
         db.dialect.connector.on_connect(Connection(), db)
 
 
-# Since Python 3.12, forking a process that has threads emits a warning.
+# Forking a process that has threads emits a warning.
 _FORK = ("-W", "ignore:This process:DeprecationWarning")
 PROGRAM = """
 import asyncio, json, os, sys

@@ -25,7 +25,7 @@ except ImportError:
 
 
 @task
-def echo(value: "NotImported" = None, other=None):  # noqa: F821
+def echo(value: "NotImported" = None, other=None):  # noqa: F821, UP037
     return value
 
 

@@ -38,7 +38,7 @@ async def gather_branches(
     tasks = [asyncio.ensure_future(branch) for branch in branches]
     on_start(tasks)
     for task in tasks:
-        if task.done():  # from Python 3.12 on, `asyncio.gather` can return before its callback would run
+        if task.done():  # `asyncio.gather` can return before its callback would run
             report(task)
         else:
             task.add_done_callback(report)

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from rowlock.model.messages.error_text import leaves_of
 
-E = TypeVar("E", bound=Exception)
 
-
-def first_in(error: BaseException | None, kind: type[E]) -> E | None:
+def first_in[E: Exception](error: BaseException | None, kind: type[E]) -> E | None:
     """Return the error if it is of this kind, or else the first such member of a group."""
     if error is None:
         return None

@@ -38,7 +38,7 @@ def _uses(code: CodeType) -> list[tuple[str, ...]]:
     just_read = 0
     for instruction in dis.get_instructions(code):
         if "LOAD_FAST" in instruction.opname or instruction.opname in {"LOAD_DEREF", "LOAD_CLOSURE"}:
-            names = instruction.argrepr.split(", ")  # since Python 3.13, one instruction can read two
+            names = instruction.argrepr.split(", ")  # one instruction can read two
             uses += [(name,) for name in names]
             just_read += len(names)
             continue

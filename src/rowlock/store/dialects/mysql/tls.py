@@ -71,7 +71,7 @@ class Tls:
         if self.mode is Mode.DISABLED:
             return None
         option = self.options.get
-        # Not create_default_context(): from Python 3.13 on, it refuses the certificates that MySQL generates.
+        # Not create_default_context(): it refuses the certificates that MySQL generates.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self.mode is Mode.VERIFY_IDENTITY
         try:

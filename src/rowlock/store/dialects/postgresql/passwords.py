@@ -60,7 +60,7 @@ def _read_lines() -> list[str]:
         path = Path(os.environ.get("PGPASSFILE") or default).expanduser()
         is_private = is_windows or not path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)
         return path.read_text("utf-8", "replace").split("\n") if is_private and path.is_file() else []
-    except (OSError, RuntimeError):  # there is no such file, or no home directory
+    except OSError, RuntimeError:  # there is no such file, or no home directory
         return []
 
 

@@ -35,7 +35,7 @@ def unusable(url: URL, error: str) -> str | None:
     if any(url.query.get(name) == value for name, value in READ_ONLY) and file.exists():
         return f"its URL, which opens {file} read-only"
     try:
-        is_folder = stat.S_ISDIR(folder.stat().st_mode)  # from Python 3.14 on, `is_dir` hides a PermissionError
+        is_folder = stat.S_ISDIR(folder.stat().st_mode)  # `is_dir` hides a PermissionError
     except PermissionError:
         return f"the permissions of the directories above {folder}, which this user can't enter"
     except OSError:

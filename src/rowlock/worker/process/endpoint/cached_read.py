@@ -7,9 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 FRESH_S = 15.0
 """How long a result is cached."""
@@ -19,7 +16,7 @@ RETRY_S = 60.0
 """The least time between the start of a hung read and the next one, because each keeps a connection."""
 
 
-class CachedRead(Generic[T]):
+class CachedRead[T]:
     """The latest result of `read`. It stays valid until a later read ends, or has been running for `hung_s`.
 
     Its age doesn't count, because that depends on the time between two scrapes.
