@@ -61,6 +61,8 @@ class Report:
         """Return these jobs in the order of a claim."""
         job = schema.job.c
         with self.engine.connect() as conn:
+            if conn.dialect.name == "postgresql":  # east of UTC, the last instant is in the year 10000
+                conn.exec_driver_sql("SET LOCAL timezone = 'UTC'")
             return list(conn.execute(schema.job.select().where(job.id.in_(ids)).order_by(job.run_at, job.id)))
 
 
