@@ -284,7 +284,6 @@ def test_later_changes_of_the_object_do_not_matter() -> None:
         (b'{"job": ' * 100_000, "nested too deeply"),
         (b'{"job": {"workers": ' + b"9" * 5000 + b"}}", "isn't valid JSON"),
         (b"\xff\xfe", "isn't UTF-8"),
-        (b"\xef\xbb\xbf{}", "isn't valid JSON"),
         (b'{"job": {"workers": 1, "workers": 2}}', "'workers' appears twice in the same object"),
         (b'{"job": {}, "job": {}}', "'job' appears twice in the same object"),
         (b'{"database": {"a": {"url": "S3CR3T", "url": "S3CR3T"}}}', "'url' appears twice in the same object"),

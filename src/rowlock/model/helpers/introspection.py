@@ -46,7 +46,8 @@ def evaluate_annotation(function: FunctionType, name: str, annotation: Any, name
     """Return one annotation of a function as a type. It may use `names` besides those of the function's module."""
     _require_defined(function, name)
     holder = SimpleNamespace(__annotations__={name: annotation})
-    hint = get_type_hints(holder, function.__globals__, dict(names), include_extras=True)[name]
+    type_params = {each.__name__: each for each in function.__type_params__}
+    hint = get_type_hints(holder, function.__globals__, {**names, **type_params}, include_extras=True)[name]
     _evaluate_aliases(hint, set())
     return hint
 
