@@ -9,7 +9,8 @@ from contextlib import closing
 from bench.places import Place
 from rowlock import App
 from rowlock.store.jobs.claim import claim, peek_queue
-from rowlock.store.types import ClaimScope, VersionSet
+from rowlock.store.types.claims import ClaimScope
+from rowlock.store.types.versions import VersionSet
 
 
 def measure(place: Place, polls: int) -> tuple[float, float]:

@@ -22,7 +22,7 @@ from rowlock.cli import main
 from rowlock.features.retention import sweeper
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.jobs import bookmarks
-from rowlock.store.types import ClaimResult, ClaimScope
+from rowlock.store.types.claims import ClaimResult, ClaimScope
 
 
 def follow(path: Path, aims: Aims) -> None:

@@ -15,9 +15,9 @@ import sqlalchemy as sa
 
 from rowlock import Cron
 from rowlock.store import schema
+from rowlock.store.clock import Clock
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.migrations import migrate
-from rowlock.store.types import Clock
 from support.databases import Database
 from support.schedulers import BEGIN, CRONS, fast, register, rows, scheduled
 from support.story import mostly_slow

@@ -11,10 +11,11 @@ import sqlalchemy as sa
 
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
+from rowlock.store.job_sql import LIMITED
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.protocols import ClaimRequest
-from rowlock.store.types import LIMITED, JobVersion
+from rowlock.store.types.versions import JobVersion
 from support.jobtable import NOON, JobTable, statements
 from support.plans import Read, measure
 

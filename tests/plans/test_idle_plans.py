@@ -11,7 +11,7 @@ from rowlock import App
 from rowlock.features.expiry import sql as expiry
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.probes import seconds_until_work
-from rowlock.store.types import ClaimTicket
+from rowlock.store.types.claims import ClaimTicket
 from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.live import Live

@@ -22,7 +22,7 @@ from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.cancel_requests import apply_cancels, cancel_requested
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import LeaseRef, SettleResult
+from rowlock.store.types.leases import LeaseRef, SettleResult
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker

@@ -18,7 +18,7 @@ from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.renew import renew, renew_one
 from rowlock.store.jobs.rescue import rescue
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import LeaseRef, SettleResult
+from rowlock.store.types.leases import LeaseRef, SettleResult
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker, in_background

@@ -12,7 +12,8 @@ from rowlock import App, JobGroup
 from rowlock.errors import DatabaseBusy, InvalidState, KeyTaken
 from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store.jobs import settle
-from rowlock.store.types import Claimed, SettleResult
+from rowlock.store.types.claims import Claimed
+from rowlock.store.types.leases import SettleResult
 from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable

@@ -18,11 +18,14 @@ import sqlalchemy as sa
 
 from rowlock.features.installed import FEATURES
 from rowlock.store import schema
+from rowlock.store.clock import SYSTEM, Clock
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs.claim import claim, peek_queue
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
-from rowlock.store.types import SYSTEM, Claimed, ClaimScope, Clock, LeaseRef, VersionSet
+from rowlock.store.types.claims import Claimed, ClaimScope
+from rowlock.store.types.leases import LeaseRef
+from rowlock.store.types.versions import VersionSet
 from support import ready
 from support.bystanders import NOT_A_BYSTANDER
 from support.databases import Database

@@ -20,8 +20,8 @@ from rowlock.features.schedules import changes, sql
 from rowlock.features.schedules.dispatch import Dispatcher
 from rowlock.features.schedules.resolver import Resolver
 from rowlock.features.schedules.scheduler import Scheduler
+from rowlock.store.clock import Clock
 from rowlock.store.connections.database import Database
-from rowlock.store.types import Clock
 from rowlock.worker.monitoring.events import EventEmitter
 from rowlock.worker.monitoring.health import LoopHeartbeat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth

@@ -16,7 +16,7 @@ from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.model.attempts.stop import StopReason
 from rowlock.store import lease_clock
-from rowlock.store.types import SettleResult
+from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
 from rowlock.worker.runtime import fault_points

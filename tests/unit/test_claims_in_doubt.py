@@ -12,7 +12,9 @@ import pytest
 from sqlalchemy.exc import OperationalError
 
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import ClaimScope, ClaimTicket, LeaseRef, VersionSet
+from rowlock.store.types.claims import ClaimScope, ClaimTicket
+from rowlock.store.types.leases import LeaseRef
+from rowlock.store.types.versions import VersionSet
 from rowlock.worker.claim.claims_in_doubt import ClaimsInDoubt
 from rowlock.worker.runtime.timeouts import end_all
 from support.scripted import ScriptedDatabase

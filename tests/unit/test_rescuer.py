@@ -10,7 +10,7 @@ import pytest
 
 from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.store.jobs.cancel_requests import CancelledPage
-from rowlock.store.types import MovedJob
+from rowlock.store.types.leases import MovedJob
 from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.monitoring.events import EventEmitter, Hooks
 

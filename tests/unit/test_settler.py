@@ -18,7 +18,8 @@ from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State, success_settlement
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.types import ClaimResult, SettleResult
+from rowlock.store.types.claims import ClaimResult
+from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.background_service import run_supervised

@@ -9,8 +9,8 @@ import sqlalchemy as sa
 
 from rowlock.store import migrations, schema
 from rowlock.store.dialects.ddl import Index
+from rowlock.store.job_sql import UNPARK
 from rowlock.store.migrations.migration import AddColumn, Backfill, CreateIndex, Migration
-from rowlock.store.types import UNPARK
 
 HOLD = "waiting_for_an_approval"
 NAME = "approvals"

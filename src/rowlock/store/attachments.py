@@ -19,7 +19,7 @@ from rowlock.store import refused_data
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached, feature_named
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import uncached
+from rowlock.store.sql_text import uncached
 
 
 def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:

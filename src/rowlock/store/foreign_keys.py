@@ -15,7 +15,7 @@ from sqlalchemy import Table
 from sqlalchemy.engine import Connection
 
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import as_str
+from rowlock.store.sql_text import as_str
 
 
 class TableName(NamedTuple):

@@ -20,7 +20,7 @@ from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.row_format import MAX_CHECKED, RowFormat
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import uncached
+from rowlock.store.sql_text import uncached
 
 MINUTE = timedelta(minutes=1)
 QUARTER = timedelta(minutes=15)

@@ -14,6 +14,7 @@ from rowlock.app import App
 from rowlock.errors import ArgumentError, KitError, NotMigrated
 from rowlock.features.installed import FEATURES
 from rowlock.store import migrations
+from rowlock.store.clock import Clock
 from rowlock.store.connections.database import Arguments, Database, StoreFunction
 from rowlock.store.connections.sqlite_writer import AccessMode
 from rowlock.store.dialects import DIALECTS
@@ -22,7 +23,6 @@ from rowlock.store.dialects.time_zones import Offsets
 from rowlock.store.driver_errors import translate_errors
 from rowlock.store.migrations import migrate
 from rowlock.store.qualify import qualifying_tables
-from rowlock.store.types import Clock
 from rowlock.testing import leftovers, real_jobs
 from rowlock.testing.commit_guard import CommitGuard
 

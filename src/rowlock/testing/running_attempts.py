@@ -22,7 +22,7 @@ from rowlock.model.messages.error_text import handler_traceback
 from rowlock.model.messages.log import log
 from rowlock.store.jobs.cancel_requests import cancels_of_running
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import LeaseRef
+from rowlock.store.types.leases import LeaseRef
 from rowlock.testing.clock import FrozenClock
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import AttemptState

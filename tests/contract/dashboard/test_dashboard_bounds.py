@@ -16,7 +16,7 @@ from rowlock.model.admin.problems import ProblemKind
 from rowlock.store import history, schema
 from rowlock.store.admin.counts import MAX_ROWS
 from rowlock.store.jobs.known_jobs import announce
-from rowlock.store.types import JobVersion
+from rowlock.store.types.versions import JobVersion
 from rowlock.store.workers import write_alive
 from rowlock.testing import TestApp
 from rowlock.web import status_cache

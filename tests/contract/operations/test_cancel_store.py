@@ -18,7 +18,7 @@ from rowlock.store.admin.records import Filter
 from rowlock.store.connections import operation
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import SettleResult
+from rowlock.store.types.leases import SettleResult
 from rowlock.types import BulkResult
 from support.bystanders import NOT_A_BYSTANDER
 from support.databases import Database

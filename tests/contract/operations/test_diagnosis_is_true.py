@@ -16,7 +16,7 @@ from rowlock.store.failed_attempts import MAX_FREE_REQUEUES
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import rescue
-from rowlock.store.types import JobVersion
+from rowlock.store.types.versions import JobVersion
 from rowlock.store.workers import write_alive, write_end
 from rowlock.types import Explanation, Reason
 from rowlock.worker.registry import JobRegistry

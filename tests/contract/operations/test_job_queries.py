@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, State
 from rowlock.errors import ArgumentError, NotFound
-from rowlock.store.types import Clock
+from rowlock.store.clock import Clock
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import JobTable

@@ -9,7 +9,7 @@ from sqlalchemy.engine import make_url
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.types import ClaimScope
+from rowlock.store.types.claims import ClaimScope
 from support.databases import Database
 
 LIMITED = {

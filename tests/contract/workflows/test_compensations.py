@@ -23,7 +23,7 @@ from rowlock.store.admin.replay import Replay
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.jobs.settle import settle
-from rowlock.store.types import SettleResult
+from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim import hung_handlers
 from rowlock.worker.process.endpoint.backlog import Backlog

@@ -16,7 +16,7 @@ from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.counts import jobs_in_state_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import as_str, one_of
+from rowlock.store.sql_text import as_str, one_of
 
 MAX_CHECKED = 1_000
 """The number of open batches, and of blocked jobs, that are checked."""

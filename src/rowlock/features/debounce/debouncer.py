@@ -14,7 +14,7 @@ from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
 from rowlock.store.probes import Probe
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 from rowlock.worker.state.job_hooks import Query

@@ -15,7 +15,7 @@ from rowlock.model.helpers.durations import humanize
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import as_str
+from rowlock.store.sql_text import as_str
 
 MAX_CHECKED = 1_000
 NEEDS_ATTENTION_AFTER = timedelta(days=1)

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import uncached
+from rowlock.store.sql_text import uncached
 
 PAGE = 200
 

@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
+from rowlock.store.job_sql import OUT_OF_TURN
 from rowlock.store.jobs import ordering
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import OUT_OF_TURN, cached_text
+from rowlock.store.sql_text import cached_text
 
 PAGE = 500
 START = ""

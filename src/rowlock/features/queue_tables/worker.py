@@ -21,7 +21,7 @@ from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.protocols import ClaimRequest
-from rowlock.store.types import MovedJob
+from rowlock.store.types.leases import MovedJob
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.background_service import Service
 from rowlock.worker.claim.claimers import LeaseClaimer

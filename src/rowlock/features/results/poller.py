@@ -16,7 +16,7 @@ from typing import Any
 from rowlock.errors import DatabaseUnavailable, NotFinished
 from rowlock.features.results.sql import Found, find_many
 from rowlock.store.connections.database import Database
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1 / 256, 1.0
 """The shortest and longest poll interval of a waiter. It doubles after each poll."""

@@ -18,7 +18,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.sagas import IS_CLOSED
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import as_str, uncached
+from rowlock.store.sql_text import as_str, uncached
 
 
 class Parent(NamedTuple):

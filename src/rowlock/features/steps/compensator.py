@@ -10,7 +10,7 @@ from rowlock.features.steps.compensating import Advanced
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 from rowlock.worker.monitoring.events import Event

@@ -21,7 +21,8 @@ from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed, uncached
+from rowlock.store.sql_text import uncached
+from rowlock.store.types.claims import Claimed
 
 
 class NextRun(NamedTuple):

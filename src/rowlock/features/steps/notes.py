@@ -15,7 +15,7 @@ from rowlock.features.steps.rows import PUBLISHED
 from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 
 BEGUN = "rowlock:begun"
 """The name of the note with the calls that attempts have come to, but haven't saved."""

@@ -24,11 +24,13 @@ from rowlock.store.admin.records import Filter
 from rowlock.store.admin.runnable import KnownVersions, own_jobs
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects.base import fetch
+from rowlock.store.job_sql import IS_SAGA
 from rowlock.store.jobs import sagas
 from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.jobs.transitions import ACTIVE
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import IS_SAGA, JobVersion, one_of, uncached
+from rowlock.store.sql_text import one_of, uncached
+from rowlock.store.types.versions import JobVersion
 
 _s = schema.step.c
 _member = schema.batch_job.c

@@ -13,7 +13,7 @@ from rowlock.store.admin.by_state import IS_WAIT, LATEST_STEP, WAS_TRIED
 from rowlock.store.admin.counts import jobs_in_state_sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import as_str
+from rowlock.store.sql_text import as_str
 
 _UNFINISHED = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED)
 

@@ -34,7 +34,7 @@ from rowlock.store import schema
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import GET_CALLER, DbCall, Operation, RunOn
 from rowlock.store.sql_context import database_now
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 from rowlock.worker.attempts.stray_tasks import current, note_write
 
 T = TypeVar("T")

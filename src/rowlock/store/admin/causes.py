@@ -12,7 +12,7 @@ from rowlock.model.admin.job_filter import JobFilter
 from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.helpers.batched import batched
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import as_str, one_of, uncached
+from rowlock.store.sql_text import as_str, one_of, uncached
 
 MAX_LISTED = 10
 """How many causes a preview lists. It counts the others."""

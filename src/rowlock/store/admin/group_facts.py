@@ -21,8 +21,9 @@ from rowlock.store.admin.by_state import FAILING_STATES, IS_FAILING, by_index, b
 from rowlock.store.admin.causes import LOCATION, MESSAGE
 from rowlock.store.admin.counts import OTHERS, FailureGroup
 from rowlock.store.dialects.base import fetch
+from rowlock.store.job_sql import IS_SAGA
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import IS_SAGA, as_str, uncached
+from rowlock.store.sql_text import as_str, uncached
 
 MAX_COMPARED = 1_000
 """How many of the newest errors are compared in each state: once for the larger groups, and once for the others."""

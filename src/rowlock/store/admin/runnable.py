@@ -16,7 +16,7 @@ from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.transitions import UNBLOCK
-from rowlock.store.types import JobVersion
+from rowlock.store.types.versions import JobVersion
 
 _CATEGORIES = (ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH, ErrorCategory.INVALID_POLICY)
 

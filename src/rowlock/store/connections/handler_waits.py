@@ -8,7 +8,7 @@ from typing import Protocol
 
 from rowlock.model.attempts.stop import Stop
 from rowlock.store.driver import sockets
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 
 
 class _Attempt(Protocol):

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 from rowlock.store.dialects.connector import SILENCE_S
-from rowlock.store.types import DialectContext
+from rowlock.store.dialects.context import DialectContext
 
 MAX_WAIT_S = 60
 """How long a migration keeps trying to get one lock, unless a single try may wait longer."""

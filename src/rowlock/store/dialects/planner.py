@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.store.driver import fast_path
-from rowlock.store.types import cached_text
+from rowlock.store.sql_text import cached_text
 
 Settings = Mapping[str, str]
 

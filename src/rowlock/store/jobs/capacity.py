@@ -23,7 +23,7 @@ from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.driver import fast_path
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import cached_text
+from rowlock.store.sql_text import cached_text
 
 NO_LIMIT = 1 << 30
 NEVER = datetime(9999, 12, 31, tzinfo=UTC)

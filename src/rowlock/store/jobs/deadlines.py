@@ -22,7 +22,7 @@ from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import sagas, transitions
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import uncached
+from rowlock.store.sql_text import uncached
 
 POSTPONEMENT = timedelta(days=1)
 """When to check a deadline again, if the job waits for a dead or blocked descendant."""

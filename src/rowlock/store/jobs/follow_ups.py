@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import uncached
+from rowlock.store.sql_text import uncached
 
 
 def add_if_needed(conn: Connection, db: SqlContext, ended: Collection[int]) -> None:

@@ -24,7 +24,8 @@ from rowlock.store.connections.operation import DbCall, Operation, RunOn
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.own_cancels import stopping_or_cancelled
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import KeyedJob, uncached
+from rowlock.store.sql_text import uncached
+from rowlock.store.types.new_jobs import KeyedJob
 
 
 class DroppedCall(NamedTuple):

@@ -16,9 +16,11 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
+from rowlock.store.job_sql import LIMITED, OUT_OF_TURN
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import LIMITED, OUT_OF_TURN, Candidate, as_str, uncached
+from rowlock.store.sql_text import as_str, uncached
+from rowlock.store.types.claims import Candidate
 
 
 def ordered_jobs(db: SqlContext, condition: str = "") -> str:

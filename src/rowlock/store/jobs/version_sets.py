@@ -11,7 +11,8 @@ from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import VersionSet, as_str
+from rowlock.store.sql_text import as_str
+from rowlock.store.types.versions import VersionSet
 
 CHECK_EVERY_S = 10.0
 """How often to check that the set is still stored. A failover or restore can lose it, which stops all claims."""

@@ -25,11 +25,14 @@ from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
 from rowlock.store.driver import fast_path
+from rowlock.store.job_sql import LIMITED, READY
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.capacity import NEVER, Capacity
 from rowlock.store.row_format import RowFormat
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.store.types import LIMITED, READY, Candidate, ClaimScope, JobVersion, cached_text, uncached
+from rowlock.store.sql_text import cached_text, uncached
+from rowlock.store.types.claims import Candidate, ClaimScope
+from rowlock.store.types.versions import JobVersion
 
 MAX_LISTS = 64
 """Max wait lists that one claim takes jobs from."""

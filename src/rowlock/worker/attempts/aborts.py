@@ -16,7 +16,7 @@ from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.running_job import StepFlag
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES

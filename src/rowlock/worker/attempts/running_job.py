@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from rowlock.store.connections.database import Database
     from rowlock.store.connections.handler_pool import HandlerPool
     from rowlock.store.connections.handler_transaction import HandlerTransaction
-    from rowlock.store.types import Claimed
+    from rowlock.store.types.claims import Claimed
 
 
 class StepFlag(Enum):

@@ -23,7 +23,8 @@ from rowlock.store.connections.query_priority import QueryPriority
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.protocols import LeaseSource
-from rowlock.store.types import Claimed, ClaimTicket, LeaseRef
+from rowlock.store.types.claims import Claimed, ClaimTicket
+from rowlock.store.types.leases import LeaseRef
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 from rowlock.worker.runtime.timeouts import with_timeout

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rowlock.model.messages.log import log
 from rowlock.store.admin import orphans
 from rowlock.store.connections.database import Database
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import ServiceHealth
 

@@ -12,7 +12,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.rescue import fail_exhausted, next_rescue, rescue
 from rowlock.store.probes import Probe
-from rowlock.store.types import MovedJob
+from rowlock.store.types.leases import MovedJob
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.runtime import fault_points

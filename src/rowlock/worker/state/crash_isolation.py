@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from contextlib import suppress
 
 from rowlock.model.attempts.suspects import SuspectPolicy, Suspicion
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 
 MAX_WAIT_S = 0.5
 """The longest wait for the claims in flight. A slower claim is probably blocked."""

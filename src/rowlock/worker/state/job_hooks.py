@@ -16,7 +16,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.feature import Attached
 from rowlock.store.lease_clock import monotonic
-from rowlock.store.types import Claimed
+from rowlock.store.types.claims import Claimed
 
 T = TypeVar("T")
 PACE_S = 0.95

@@ -15,11 +15,11 @@ from rowlock import App, State
 from rowlock.store import schema
 from rowlock.store.claim_cache import Backlogs
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.job_sql import LIMITED
 from rowlock.store.jobs import bookmarks
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.unknown_backlog import MIN_BACKLOG
 from rowlock.store.protocols import ClaimRequest
-from rowlock.store.types import LIMITED
 from rowlock.worker.database_worker import DatabaseWorker
 from support import pooler
 from support.databases import Database

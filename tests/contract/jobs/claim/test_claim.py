@@ -16,11 +16,13 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.job_sql import LIMITED, ON_HOLD, READY
 from rowlock.store.jobs.claim import claim, peek_queue
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.jobs.rescue import fail_exhausted
 from rowlock.store.protocols import ClaimRequest
-from rowlock.store.types import LIMITED, ON_HOLD, READY, ClaimScope, ClaimTicket, VersionSet
+from rowlock.store.types.claims import ClaimScope, ClaimTicket
+from rowlock.store.types.versions import VersionSet
 from support.databases import Database
 from support.jobtable import FINGERPRINT, LEASE_MS, NOON, JobTable, statements
 from support.races import Blocker

@@ -15,9 +15,10 @@ from rowlock.features.order import sql as order_sql
 from rowlock.model.attempts.suspects import SuspectPolicy
 from rowlock.store import schema
 from rowlock.store.admin import ordered_backlog
+from rowlock.store.job_sql import LIMITED, OUT_OF_TURN
 from rowlock.store.jobs import limited
 from rowlock.store.jobs.known_jobs import announce
-from rowlock.store.types import LIMITED, OUT_OF_TURN, JobVersion
+from rowlock.store.types.versions import JobVersion
 from rowlock.store.workers import write_alive
 from rowlock.testing import TestApp
 from rowlock.types import Problem

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from rowlock import App, JobGroup, State
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce, block_unknown
-from rowlock.store.types import JobVersion
+from rowlock.store.types.versions import JobVersion
 from support.jobtable import FINGERPRINT, JobTable
 from support.signatures import taking
 from support.waiting import wait_until

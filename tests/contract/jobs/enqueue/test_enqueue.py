@@ -19,7 +19,7 @@ import rowlock
 from rowlock import App, Context, JobGroup, State
 from rowlock.errors import ArgumentError, EncodeError, InvalidState, NotMigrated
 from rowlock.store import schema
-from rowlock.store.types import LIMITED, READY
+from rowlock.store.job_sql import LIMITED, READY
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.core

@@ -15,9 +15,10 @@ from rowlock import App, JobGroup
 from rowlock.errors import ArgumentError, TransactionConflict, UnsupportedDatabase
 from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.store.admin import records
+from rowlock.store.clock import Clock
 from rowlock.store.dialects.mysql import server
 from rowlock.store.jobs import insert
-from rowlock.store.types import Clock, NewJob
+from rowlock.store.types.new_jobs import NewJob
 from support.databases import Database
 from support.jobtable import statements
 

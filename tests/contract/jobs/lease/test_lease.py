@@ -20,7 +20,7 @@ from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.renew import reclaim_job, renew, renew_one, renew_quickly, verify_leases
 from rowlock.store.jobs.rescue import end_leases, rescue
 from rowlock.store.jobs.settle import note_outcomes, settle, settle_one
-from rowlock.store.types import LeaseRef, SettleResult
+from rowlock.store.types.leases import LeaseRef, SettleResult
 from rowlock.store.workers import in_namespace, write_alive
 from support.databases import Database
 from support.jobtable import LEASE_MS, NOON, JobTable, failing, statements

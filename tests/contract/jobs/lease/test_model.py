@@ -64,7 +64,9 @@ from rowlock.store.jobs.own_cancels import separate_caller
 from rowlock.store.jobs.renew import reclaim_job, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
-from rowlock.store.types import ClaimScope, JobVersion, LeaseRef, VersionSet
+from rowlock.store.types.claims import ClaimScope
+from rowlock.store.types.leases import LeaseRef
+from rowlock.store.types.versions import JobVersion, VersionSet
 from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, DEADLINE, MS, Model, Record
 from support.races import Blocker

@@ -12,7 +12,7 @@ from rowlock.model.attempts.backoff import Backoff
 from rowlock.model.attempts.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide_settlement
 from rowlock.store import schema
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import LeaseRef, SettleResult
+from rowlock.store.types.leases import LeaseRef, SettleResult
 from support.databases import Database
 from support.jobtable import NOON, JobTable, failing, statements
 from support.races import Blocker

@@ -29,7 +29,7 @@ from rowlock.model.attempts.settlement import Settlement, State
 from rowlock.store import schema
 from rowlock.store.admin import explain as explaining
 from rowlock.store.jobs.settle import settle
-from rowlock.store.types import SettleResult
+from rowlock.store.types.leases import SettleResult
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import JobTable, failing, statements

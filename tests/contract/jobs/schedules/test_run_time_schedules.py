@@ -19,7 +19,7 @@ from rowlock.features.schedules.feature import SchedulesFeature
 from rowlock.features.schedules.resolver import Resolver
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce
-from rowlock.store.types import JobVersion
+from rowlock.store.types.versions import JobVersion
 from rowlock.testing import TestApp
 from support import schedulers
 from support.databases import Database

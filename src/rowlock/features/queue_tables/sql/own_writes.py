@@ -17,8 +17,8 @@ from rowlock.features.queue_tables.sql.candidates import by_ids, by_ids_where
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.connections.database import Database
+from rowlock.store.joined_transaction import JOINED, WHOLE
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import JOINED, WHOLE
 
 FindHeld = Callable[[Connection, SqlContext, Sequence[Settlement]], set[Any]]
 """A function that returns the ids of the rows that are open, and that these attempts still hold."""

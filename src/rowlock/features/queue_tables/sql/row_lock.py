@@ -19,7 +19,8 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.protocols import ClaimRequest
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types import Claimed, MovedJob, Peek, SettleResult
+from rowlock.store.types.claims import Claimed, Peek
+from rowlock.store.types.leases import MovedJob, SettleResult
 
 
 class LockedTable:

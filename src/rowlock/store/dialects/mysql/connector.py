@@ -14,10 +14,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, SILENCE_S, ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.context import DialectContext
 from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
 from rowlock.store.driver.fast_path import OWN
-from rowlock.store.types import DialectContext
 
 _LIMITED = "rowlock_limited"
 # MySQL warns if strict mode is set without the other three modes. MariaDB ignores the comment that has them.

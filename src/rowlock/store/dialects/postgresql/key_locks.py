@@ -23,7 +23,7 @@ from rowlock.errors import DatabaseBusy
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.postgresql.queries import ON_KEY_CONFLICT
 from rowlock.store.error_details import error_number
-from rowlock.store.types import cached_text
+from rowlock.store.sql_text import cached_text
 
 MAX_KEY_LOCKS = 32
 """Max keys that one transaction locks. By default, the server plans for 64 locks of all kinds per transaction."""

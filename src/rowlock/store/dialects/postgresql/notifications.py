@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from rowlock.store.dialects.base import digest
-from rowlock.store.types import DialectContext, Notification
+from rowlock.store.dialects.context import DialectContext
+from rowlock.store.types.notifications import Notification
 
 Channels = Mapping[str, str | None]
 """A map from notification channel to schema name."""

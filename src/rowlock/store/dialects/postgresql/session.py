@@ -6,7 +6,7 @@ from contextlib import closing
 from operator import methodcaller
 from typing import Any, NamedTuple
 
-from rowlock.store.types import DialectContext
+from rowlock.store.dialects.context import DialectContext
 
 
 class StartupParameters(NamedTuple):

@@ -9,8 +9,8 @@ from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.catalog import CatalogHooks
+from rowlock.store.dialects.context import DialectContext
 from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
-from rowlock.store.types import DialectContext
 
 # A key that names no columns refers to the primary key. `schema` is an attached file, and keys never leave theirs.
 _FOREIGN_KEYS = """

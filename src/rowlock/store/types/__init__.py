@@ -1,0 +1,1 @@
+"""Values that store functions and dialects take and return."""

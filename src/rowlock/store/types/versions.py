@@ -1,0 +1,53 @@
+"""The versions of jobs that a worker can run."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from rowlock.model.payload.fingerprint import without_marks
+
+R = TypeVar("R")
+K = TypeVar("K", bound=tuple[str, str])
+
+
+class JobVersion(NamedTuple):
+    """A job's name (or alias) and the fingerprint of an input type. A worker must know both to run a record."""
+
+    job: str
+    fingerprint: str
+
+
+class ByVersion(dict[K, R]):
+    """A dict by job name and fingerprint. The entry of a signature also stands for each call with that signature."""
+
+    def __missing__(self, version: K) -> R:
+        if version not in self:
+            raise KeyError(version)
+        return self[_signature_of(version)]
+
+    def __contains__(self, version: Any) -> bool:
+        return super().__contains__(version) or super().__contains__(_signature_of(version))
+
+    def get(self, version: K, default: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the entry of this version or of its signature, else `default`."""
+        return self[version] if version in self else default
+
+
+def _signature_of(version: tuple[str, str]) -> Any:
+    return version[0], without_marks(version[1])
+
+
+class VersionSet:
+    """The job versions that a worker can run, and the lease of each in ms. Equal sets have the same `id`."""
+
+    def __init__(self, lease_ms: Mapping[tuple[str, str], int]) -> None:
+        self.lease_ms: Mapping[tuple[str, str], int] = ByVersion(lease_ms)
+        content = sorted((*version, lease) for version, lease in lease_ms.items())
+        self.id = hashlib.sha256(ascii(content).encode()).hexdigest()[:32]
+        seconds = [each / 1000 for each in lease_ms.values()] or [1.0]  # an empty set claims nothing
+        self.lease_range_s = min(seconds), max(seconds)
+
+    def __len__(self) -> int:
+        return len(self.lease_ms)
