@@ -88,8 +88,8 @@ def change_dead_rows(
 def unless_queue_table[T](
     app: AppView, db: Database, queue: object, action: Action, change: Operation[T]
 ) -> Operation[T]:
-    """Run a change of jobs. Raises `ArgumentError` for a replay or purge of a `queue` that has only rows."""
-    if action in {Action.REPLAY, Action.PURGE} and (advice := table_queue_advice(app, db, queue, action)):
+    """Run a replay or a purge of jobs. Raises `ArgumentError` for a `queue` that has only rows."""
+    if queue is not None and (advice := table_queue_advice(app, db, queue, action)):
         in_queue = records.Filter(values={"queue": queue})  # an enqueue can name any queue
         if not (yield DbCall(lambda conn: records.list_(conn, db, filter=in_queue, limit=1, after=None))):
             raise ArgumentError(advice)
