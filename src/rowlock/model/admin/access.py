@@ -34,6 +34,7 @@ class Access:
 
     def __post_init__(self) -> None:
         # A method that wasn't called, a coroutine that wasn't awaited and the string "false" are all truthy.
+        # Unlike `check_flag`, the message names only the type, because a method's repr would show its user.
         for right in ("act", "payloads"):
             if not isinstance(value := getattr(self, right), bool):
                 raise TypeError(f"Access: `{right}` must be True or False, not {value.__class__.__name__}.")
