@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -13,6 +12,7 @@ import pytest
 
 from rowlock.testing import TestApp
 from rowlock.worker.process.endpoint.exposition import families
+from support.installed import skip_or_fail
 from support.metrics import counted
 from support.tenants import Shop
 
@@ -44,7 +44,7 @@ def test_every_expression_uses_existing_metrics(metrics: dict[str, tuple[str, ..
 @pytest.mark.rest
 def test_alerts_fire_once_for_the_right_application() -> None:  # contract: H6
     if (promtool := shutil.which("promtool")) is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("promtool is missing: install prometheus")
+        skip_or_fail("promtool is missing: install prometheus")
     incidents = Path(__file__).with_name("alert_incidents.yml")
     done = subprocess.run([promtool, "test", "rules", incidents], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -24,6 +24,7 @@ from rowlock.errors import DeclarationError
 from rowlock.worker.runtime import this_process
 from support.django_site import Site
 from support.ids import FIRST_JOB_ID
+from support.installed import skip_or_fail
 from support.kill import is_gone
 from support.proxy import Proxy
 from support.waiting import BOUND, wait_until
@@ -470,7 +471,7 @@ def broker(request):
     try:
         socket.create_connection(("127.0.0.1", port), 3).close()
     except OSError:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no broker at {url}")
+        skip_or_fail(f"no broker at {url}")
     queue = f"rl_{secrets.token_hex(4)}"
     yield url, queue
     with Connection(url) as connection:

@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from support.installed import require_module
 from support.kill import Worker
 from support.story import Table, mostly_slow
 from support.waiting import wait_until
 
-pytest.importorskip("uvicorn")
+require_module("uvicorn")
 
 API = """
 import sys

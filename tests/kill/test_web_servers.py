@@ -19,6 +19,7 @@ import sqlalchemy as sa
 from rowlock import App
 from rowlock.store import schema
 from support.databases import Database
+from support.installed import skip_or_fail
 from support.own import free_port
 from support.waiting import wait_until
 
@@ -109,8 +110,8 @@ def status(port: int, path: str) -> int | None:
 @pytest.mark.parametrize(("dialect", "server"), CASES)
 def test_web_requests_can_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
     # contract: E8 E2 K4
-    if server.startswith("uwsgi") and os.environ.get("CI") != "true" and not importlib.util.find_spec("pyuwsgi"):
-        pytest.skip("uWSGI isn't installed; run `make venv-compiled`")
+    if server.startswith("uwsgi") and not importlib.util.find_spec("pyuwsgi"):
+        skip_or_fail("uWSGI isn't installed; run `make venv-compiled`")
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "green.py").write_text(EVENTLET)
     port, log, paths = free_port(), tmp_path / "log", [f"/{n}" for n in range(12)]

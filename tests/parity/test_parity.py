@@ -18,12 +18,12 @@ import pytest
 
 from support import servers
 from support.databases import make_database
+from support.installed import skip_or_fail
 from support.kill import TESTS
 from support.suites import DIALECTS
 from support.waiting import wait_until
 
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(600)]
-missing = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
 
 
 def cases() -> list[object]:
@@ -59,7 +59,7 @@ def start(stack: ExitStack, *command: str, **options: object) -> subprocess.Pope
 
 def start_redis(stack: ExitStack, folder: Path) -> str:
     if not shutil.which("redis-server"):
-        missing("redis-server isn't installed")
+        skip_or_fail("redis-server isn't installed")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     log = folder / "redis.log"
@@ -74,7 +74,7 @@ def start_driver(stack: ExitStack, folder: Path, broker: str, dialect: str, is_d
         try:
             server = servers.find(dialect)
         except servers.NoServer as failure:
-            missing(str(failure))
+            skip_or_fail(str(failure))
         stack.callback(server.close)
         database = make_database(server, dialect)
         stack.callback(database.clear)
@@ -113,7 +113,7 @@ def test_it_ends_as_on_redis(drivers, dialect: str, is_django: bool, name: str) 
     if (dialect, name) == ("mariadb", "a_binary_message_can_have_16_mib"):
         pytest.skip("MariaDB's default max_allowed_packet is too small for a message of 16 MiB")
     if is_django and dialect in ("mariadb", "mysql") and not importlib.util.find_spec("MySQLdb"):
-        missing("mysqlclient isn't installed")  # the driver's process can't skip the test
+        skip_or_fail("mysqlclient isn't installed")  # the driver's process can't skip the test
     both = drivers(dialect, is_django)
     for driver in both.values():
         print(name, file=driver.stdin, flush=True)

@@ -13,6 +13,7 @@ from typing import Any, Self
 import pytest
 import sqlalchemy as sa
 
+from support.installed import require_module
 from support.kill import TESTS, Worker
 
 PYTHON = os.environ.get("ROWLOCK_TEST_DJANGO_PYTHON", sys.executable)
@@ -46,8 +47,7 @@ def database_entry(address: sa.URL | str) -> dict[str, Any]:
     options = dict(url.query)
     if engine == "mysql":
         options["init_command"] = "SET time_zone = '+02:00'"  # Django doesn't set UTC, and Rowlock must not need it
-        if os.environ.get("CI") != "true":
-            pytest.importorskip("MySQLdb")
+        require_module("MySQLdb")
     address_parts = {"USER": url.username, "PASSWORD": url.password, "HOST": url.host, "PORT": url.port}
     given = {name: value for name, value in address_parts.items() if value}
     return {"ENGINE": f"django.db.backends.{engine}", "NAME": url.database, "OPTIONS": options, **given}

@@ -12,11 +12,12 @@ import asyncpg
 import psycopg
 import psycopg2
 import psycopg2.extras
-import pytest
 import sqlalchemy as sa
 from psycopg.rows import dict_row
 from psycopg.types.json import JsonbDumper
 from psycopg.types.string import TextLoader
+
+from support.installed import require_module
 
 TEXT = "é 😀 100% :name $1 ?"
 
@@ -107,13 +108,13 @@ async def connect(driver: str, url: sa.URL, *, autocommit: bool = False) -> Asyn
         }
         raw.text_factory = bytes
     else:
-        module = pytest.importorskip(driver)
+        module = require_module(driver)
         engine = sa.create_engine(url.set(drivername=f"mysql+{driver.lower()}"))
         options = engine.dialect.create_connect_args(engine.url)[1]
         del options["client_flag"]  # SQLAlchemy's FOUND_ROWS
-        codecs = dict(pytest.importorskip(f"{driver}.converters").conversions)
+        codecs = dict(require_module(f"{driver}.converters").conversions)
         del codecs[12]  # DATETIME
-        cursor = pytest.importorskip(f"{driver}.cursors").SSDictCursor
+        cursor = require_module(f"{driver}.cursors").SSDictCursor
         raw = module.connect(**options, autocommit=autocommit, cursorclass=cursor, conv=codecs, use_unicode=False)
     try:
         yield Caller(raw, driver)

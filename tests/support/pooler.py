@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import make_url
 
 from support.databases import Database
+from support.installed import skip_or_fail
 from support.urls import sync_url
 from support.waiting import wait_until
 
@@ -25,6 +26,12 @@ SESSIONS = 6
 def found() -> str | None:
     """Find the pgbouncer executable."""
     return shutil.which("pgbouncer", path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
+
+
+def require() -> None:
+    """Skip the test if PgBouncer is missing, or fail it under CI."""
+    if found() is None:
+        skip_or_fail("NOT TESTED: no pgbouncer on the PATH; apt-get install pgbouncer")
 
 
 @contextmanager

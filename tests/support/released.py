@@ -6,12 +6,11 @@ old_worker = kit.run("run", f"{kit.name}:app", source=released.source(tmp_path))
 from __future__ import annotations
 
 import io
-import os
 import subprocess
 import zipfile
 from pathlib import Path
 
-import pytest
+from support.installed import skip_or_fail
 
 COMMIT = "220cec36"
 
@@ -22,6 +21,6 @@ def source(folder: Path) -> Path:
     archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, check=False)
     if archive.returncode:
         reason = f"this needs a clone with the commit {COMMIT}: {archive.stderr.decode()}"
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(reason)
+        skip_or_fail(reason)
     zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder / "released")
     return folder / "released"

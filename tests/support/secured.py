@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-import pytest
 import sqlalchemy as sa
 import trustme
 from sqlalchemy.engine import URL
 
 from support import own
+from support.installed import skip_or_fail
 from support.urls import plain, sync_url
 
 PASSWORD = "S3CR3T@/:+x"
@@ -126,7 +126,7 @@ def secured(dialect: str, *, tls: bool = True) -> Secured:
     try:
         server = _started(dialect)
     except own.CannotStart as failure:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no installed server with TLS: {failure}")
+        skip_or_fail(f"no installed server with TLS: {failure}")
     if server.tls != tls:
         server.stop()
         server.tls = tls

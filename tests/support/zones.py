@@ -13,6 +13,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.types import TypeDecorator
 
+from support.installed import require_module
+
 EAST = "Europe/Berlin"
 WEST = "America/Los_Angeles"
 _WINTER_OFFSETS = {EAST: "+01:00", WEST: "-08:00", "UTC": "+00:00", "Etc/GMT-12": "+12:00", "Etc/GMT+11": "-11:00"}
@@ -48,7 +50,7 @@ def engine_in(zone: str, url: sa.URL | str, driver: str | None = None, *, pooled
     url = sa.make_url(url)
     dialect = url.get_backend_name()
     if driver == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_module("MySQLdb")
     if driver is not None:
         url = url.set(drivername=f"{dialect}+{driver}")
     options: dict[str, Any] = {}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from support.browser import browser
+from support.installed import skip_or_fail
 
 
 @pytest.fixture
@@ -17,4 +17,4 @@ def chromium() -> Iterator[Any]:
         with browser() as opened:
             yield opened
     except LookupError as missing:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
+        skip_or_fail(str(missing))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -16,6 +15,7 @@ import pytest
 from rowlock import Access, App, Context, Dead, SafeError
 from rowlock.store import schema
 from support.browser import browser, served
+from support.installed import skip_or_fail
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.rest
@@ -62,7 +62,7 @@ def chromium() -> Iterator[Any]:
         with browser() as opened:
             yield opened
     except LookupError as missing:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
+        skip_or_fail(str(missing))
 
 
 @pytest.fixture

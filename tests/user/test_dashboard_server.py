@@ -25,6 +25,7 @@ import trustme
 from rowlock import App
 from rowlock.store.history import QUARTER, Period, read_history
 from support.crawler import Target, crawl, targets_in
+from support.installed import skip_or_fail
 from support.waiting import BOUND, wait_until
 from support.zygote import Forked, run_python
 
@@ -57,7 +58,7 @@ def nginx(folder: Path, location: str, upstream: str, base_url: str) -> Iterator
     """Run nginx on a Unix socket, and yield a client for it."""
     program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("needs nginx: apt-get install nginx")
+        skip_or_fail("needs nginx: apt-get install nginx")
     authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority.configure_trust(context)
     authority.issue_cert("example.com").private_key_and_cert_chain_pem.write_to_path(folder / "tls.pem")

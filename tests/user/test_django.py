@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 from contextlib import ExitStack
@@ -15,6 +14,7 @@ from rowlock.store.migrations import MIGRATIONS
 from support.browser import browser
 from support.databases import Database, new_name
 from support.django_site import PYTHON, Site, all_drivers
+from support.installed import skip_or_fail
 from support.own import free_port
 from support.secured import secured
 from support.waiting import wait_until
@@ -411,7 +411,7 @@ def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypat
         try:
             page = stack.enter_context(browser()).new_page()
         except LookupError as missing:
-            (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
+            skip_or_fail(str(missing))
         page.set_default_timeout(90_000)
         site = stack.enter_context(Site(tmp_path, "sqlite:///site.db", settings=settings))
         site.run(

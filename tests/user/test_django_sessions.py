@@ -114,8 +114,8 @@ def test_the_next_task_gets_a_clean_session(database: Database, dialect: str, dr
 
 
 @pytest.mark.databases("postgresql", reason="E3: only it has transaction poolers")
-@pytest.mark.skipif(not pooler.found(), reason="needs pgbouncer: apt-get install pgbouncer")
 def test_a_pooler_gets_a_clean_session(database: Database, tmp_path: Path) -> None:  # contract: E3
+    pooler.require()
     with pooler.pooled(database) as url:
         site_with_tasks(tmp_path, url).run(
             """

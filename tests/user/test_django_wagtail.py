@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from support.databases import Database
 from support.django_site import PYTHON, Site
+from support.installed import skip_or_fail
 
 SETTINGS = """
 INSTALLED_APPS += [*WEB_APPS, "django.contrib.postgres", "taggit", "wagtail", "wagtail.admin", "wagtail.search"]
@@ -22,7 +24,9 @@ WAGTAILSEARCH_BACKENDS = {"default": {"BACKEND": "wagtail.search.backends.databa
 @pytest.mark.databases("postgresql", reason="G1: Wagtail's migrations are slow, and its tasks are the same everywhere")
 def test_published_page_becomes_searchable(database: Database, tmp_path: Path) -> None:  # contract: G1
     if subprocess.run([PYTHON, "-c", "import wagtail"], capture_output=True).returncode:
-        pytest.skip(f"Wagtail isn't installed for {PYTHON}")
+        if sys.executable == PYTHON:
+            pytest.skip("Wagtail isn't installed; run `make test SUITE=django`")
+        skip_or_fail(f"Wagtail isn't installed for {PYTHON}")
     with Site(tmp_path, database.url, settings=SETTINGS) as site:
         site.run(
             """

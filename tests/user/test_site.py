@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from support import api
+from support.installed import skip_or_fail
 from support.site import SITE, Reader, reader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("site")]  # all build one folder
@@ -26,7 +27,7 @@ def visitor() -> Iterator[Reader]:
         with reader() as opened:
             yield opened
     except LookupError as missing:
-        pytest.skip(str(missing))
+        skip_or_fail(str(missing))
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
 from rowlock.worker.process.startup import FAIL_FAST_S
 from support.databases import Database
+from support.installed import require_module
 from support.own import OwnPostgres, OwnServer
 from support.secured import PASSWORD, Secured, secured
 from support.urls import plain
@@ -57,8 +58,8 @@ def on_mysql(*cases: tuple[Any, ...]) -> list[tuple[Any, ...]]:
 
 
 def engine_of(url: sa.URL, driver: str, **options: Any) -> Any:
-    if driver == "mysqldb" and os.environ.get("CI") != "true":
-        pytest.importorskip("MySQLdb")
+    if driver == "mysqldb":
+        require_module("MySQLdb")
     create = create_async_engine if "async" in driver else sa.create_engine
     return create(url.set(drivername=f"{url.get_backend_name()}+{driver}"), **options)
 

@@ -21,6 +21,7 @@ from rowlock.store.jobs.claim import peek_queue, settle_and_claim
 from rowlock.store.jobs.renew import renew
 from rowlock.store.jobs.settle import settle
 from support.databases import Database
+from support.installed import require_module
 from support.jobtable import JobTable, statements
 from support.proxy import Proxy
 
@@ -144,7 +145,7 @@ async def test_a_claim_takes_two_round_trips(
         target += ("&" if "?" in target else "?") + "read_timeout=30"
     url = sa.make_url(proxy.url).set(drivername=f"mysql+{given}", query={"charset": "utf8mb4"})
     if given == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_module("MySQLdb")
         target = sa.create_engine(url, connect_args={"ssl_mode": "DISABLED"})
     elif given == "asyncmy":
         target = create_async_engine(url)

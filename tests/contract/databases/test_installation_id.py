@@ -232,8 +232,8 @@ async def test_a_plain_drivers_enqueue_is_one_statement(
     app: App, ping: Any, engine: sa.Engine, database: Database, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: E3
-    if "pgbouncer" in driver and pooler.found() is None:
-        pytest.skip("needs pgbouncer")
+    if "pgbouncer" in driver:
+        pooler.require()
     with pooler.pooled(database) if "pgbouncer" in driver else nullcontext(database.url) as url:
         async with drivers.connect(driver, sa.make_url(url)) as caller:
             kind: Any = driver_of(caller.raw)

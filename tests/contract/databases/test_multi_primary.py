@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial
@@ -18,6 +17,7 @@ from rowlock.errors import StartRefused
 from rowlock.store import migrations
 from rowlock.store.dialects.mysql import server
 from rowlock.store.migrations.migration import AddColumn, Migration
+from support.installed import skip_or_fail
 from support.own import CannotStart
 from support.urls import plain
 from support.waiting import in_threads, wait_until
@@ -32,7 +32,7 @@ def cluster() -> Iterator[Nodes]:
     try:
         first, second = GaleraNode("first"), GaleraNode("second")
     except CannotStart as error:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"V1 NOT TESTED: {error}")
+        skip_or_fail(f"V1 NOT TESTED: {error}")
     second.peers = [first]
     with ExitStack() as cleanup:
         for node in (first, second):

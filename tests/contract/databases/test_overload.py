@@ -79,8 +79,10 @@ async def until_state(web: Program, id: int, state: str) -> None:
 @pytest.mark.rest
 @pytest.mark.parametrize("how", [*TARGETS, "pooler"])
 async def test_a_slow_server_gets_six_logins(web: Program, database: Database, how: str) -> None:  # contract: C8 K2
-    if how == "pooler" and (database.dialect != "postgresql" or not pooler.found()):
-        pytest.skip("PgBouncer isn't available")
+    if how == "pooler":
+        if database.dialect != "postgresql":
+            pytest.skip("only PostgreSQL has PgBouncer")
+        pooler.require()
     for queue in QUEUES:
         web.note.using(queue=queue).enqueue_many(["short"] * 12)
     web.app.close()

@@ -34,6 +34,7 @@ from rowlock.worker.monitoring import health, outage
 from rowlock.worker.process import serve
 from rowlock.worker.process.endpoint.reporter import Reporter
 from support.databases import Database
+from support.installed import require_module
 from support.live import Live, time_out
 from support.proxy import Proxy
 from support.queue_tables import Queue, every_form
@@ -76,7 +77,7 @@ def proxy(database: Database) -> Iterator[Proxy]:
 
 def through(proxy: Proxy, driver: str) -> sa.URL:
     if driver == "mysqldb":
-        pytest.importorskip("MySQLdb")
+        require_module("MySQLdb")
     url = sa.make_url(proxy.url)
     return url.set(drivername=f"{url.drivername}+{driver}")
 

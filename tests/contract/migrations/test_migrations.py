@@ -34,6 +34,7 @@ from support.cli import commands
 from support.databases import Database
 from support.forks import KILLED, die_after, ended, forked
 from support.ids import FIRST_JOB_ID
+from support.installed import skip_or_fail
 from support.waiting import BOUND, in_threads, wait_until
 
 pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
@@ -265,7 +266,7 @@ def client(database: Database, script: str) -> subprocess.CompletedProcess[str]:
         options["socket"] = str(url.query.get("unix_socket", ""))
         command = ["mysql", *(f"--{name}={value}" for name, value in options.items() if value), str(url.database)]
     if not shutil.which(command[0]):
-        pytest.skip(f"{command[0]} isn't installed")
+        skip_or_fail(f"{command[0]} isn't installed")
     return subprocess.run(command, input=script, capture_output=True, text=True, timeout=BOUND, check=False)
 
 

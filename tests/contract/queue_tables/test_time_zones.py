@@ -20,6 +20,7 @@ from rowlock.testing import TestApp
 from support import own, pooler, session_defaults
 from support.cli import commands
 from support.databases import Database
+from support.installed import skip_or_fail
 from support.suites import SERVERS
 from support.urls import sync_url
 from support.waiting import wait_until
@@ -536,8 +537,8 @@ def test_retention_reports_the_margin_however_the_zone_is_set(
         sa.event.listen(target, "connect", lambda raw, _: raw.execute("SET TIME ZONE 'Etc/GMT+8'; COMMIT"))
     else:
         target = (utc.engine, engine_in("Etc/GMT+8", database.url, "asyncpg"))
-    if way == "pooler" and not pooler.found():
-        pytest.skip("pgbouncer is not installed")
+    if way == "pooler":
+        pooler.require()
     with (
         pooler.pgbouncer(target) if way == "pooler" else nullcontext(target) as reached,
         commands(capsys, tmp_path) as cli,
@@ -585,7 +586,7 @@ def western_engine(dialect: str, request: pytest.FixtureRequest) -> Iterator[sa.
     try:
         server = own.OwnMariaDB() if dialect == "mariadb" else own.OwnMySQL()
     except own.CannotStart as failure:
-        pytest.skip(str(failure))
+        skip_or_fail(str(failure))
     server.zone = WEST
     yield sa.create_engine(sync_url(server.start().url), poolclass=sa.NullPool)
     server.remove()

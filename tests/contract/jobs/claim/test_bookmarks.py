@@ -313,8 +313,7 @@ def test_a_worker_uses_bookmarks_and_finds_a_hidden_job(
     with ExitStack() as cleanup:
         entry = {"url": database.url}
         if setup == "PgBouncer":
-            if pooler.found() is None:
-                pytest.skip("pgbouncer isn't installed")
+            pooler.require()
             entry["url"] = cleanup.enter_context(pooler.pooled(database))
         if setup == "schema":
             entry["schema"] = "work"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
-import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
@@ -23,9 +22,10 @@ import sqlalchemy as sa
 
 from rowlock import App, JobGroup, Signal
 from rowlock.errors import ConnectionTypeError, DatabaseBusy, EncodeError, TransactionConflict, WrongDatabase
+from support import pooler
 from support.databases import Database, SQLite, make_database
 from support.drivers import TEXT, Caller, connect
-from support.pooler import found, pooled
+from support.pooler import pooled
 from support.proxy import Proxy
 from support.urls import plain
 from support.waiting import wait_until_async
@@ -54,8 +54,7 @@ def url(driver: str, database: Database, app: App) -> Iterator[sa.URL]:
     if driver not in POOLED:
         yield database.sync_url
         return
-    if found() is None:
-        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("NOT TESTED: apt-get install pgbouncer")
+    pooler.require()
     with pooled(database) as through:
         yield sa.make_url(through)
         app.close()

@@ -173,12 +173,12 @@ def test_a_rows_handler_has_the_zone_and_its_settlement_is_in_utc(
 
 @EACH_ZONE
 @pytest.mark.rest
-@pytest.mark.skipif(not pooler.found(), reason="pgbouncer is not installed")
 @pytest.mark.databases("postgresql", reason="K3: only it has poolers")
 def test_that_holds_behind_a_pooler(
     migrated_database: Database, utc: sa.Connection, zone: str, form: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: Q13
+    pooler.require()
     monkeypatch.setenv("PGTZ", zone)
     mode = "session" if form == "advisory" else "transaction"
     with pooler.pgbouncer(migrated_database.url, pool_mode=mode, default_pool_size=20) as url, closing(App(url)) as app:

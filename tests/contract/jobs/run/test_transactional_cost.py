@@ -98,8 +98,8 @@ def limit_s(conn: sa.Connection) -> int:
 async def test_each_job_has_the_limit_of_its_own_timeout(  # contract: K2
     app_factory: Callable[..., App], database: Database, driver: str, way: str
 ) -> None:
-    if way == "pooler" and pooler.found() is None:
-        pytest.skip("this needs PgBouncer")
+    if way == "pooler":
+        pooler.require()
     limits: list[int] = []
 
     def note(conn: sa.Connection) -> None:
