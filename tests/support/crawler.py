@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable
 from html.parser import HTMLParser
+from itertools import combinations
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urljoin, urlsplit
 
@@ -31,6 +32,14 @@ class Target(NamedTuple):
         """A key that is equal for requests that differ only in ids and values."""
         fields = dict(self.fields)
         return self.method, re.sub(r"\d+", "1", self.path), fields.get("action"), frozenset(fields)
+
+    @property
+    def pairs(self) -> list[tuple[object, ...]]:
+        """A key for each pair of fields beside the action. Long forms don't use up the pairs of short links."""
+        fields = dict(self.fields)
+        action = fields.pop("action", None)
+        kind = self.method, self.path, action, min(4, len(fields))
+        return [(kind, pair) for pair in combinations(sorted(fields), min(2, len(fields)))]
 
 
 class _Targets(HTMLParser):
@@ -70,15 +79,18 @@ def targets_in(path: str, html: str) -> list[Target]:
 
 
 def crawl(client: Any, start: Iterable[Target], variants: int = 1) -> dict[Target, Any]:
-    """Follow links and GET forms, up to `variants` of each path and shape. POST forms get None as their response."""
+    """Follow links and GET forms, until each path has had each pair of fields `variants` times.
+
+    Filters combine freely, so their shapes are too many to visit. POST forms get None as their response.
+    """
     found: dict[Target, Any] = {}
-    visits: list[object] = []
+    visits = Counter[object]()
     queue = deque(start)
     while queue:
         target = queue.popleft()
-        if target in found or visits.count(key := (target.path, target.shape)) >= variants:
+        if target in found or all(visits[pair] >= variants for pair in target.pairs):
             continue
-        visits.append(key)
+        visits.update(target.pairs)
         found[target] = response = target.send(client) if target.method == "GET" else None
         if response is not None and "html" in response.headers.get("content-type", ""):
             queue += targets_in(target.path, response.text)
