@@ -493,6 +493,7 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "transactional_effects: twice for a row": lambda e: e.insert("chaos_effect", execution="x", item="row"),
     "transactional_effects: never": lambda e: e.tables["chaos_effect"].pop(0),
     "transactional_effects: of a failed handler": lambda e: e.event("end", "effect").update(outcome="fail"),
+    "transactional_effects: despite a raised Dead": lambda e: e.event("end", "effect").update(outcome="dead"),
     "fencing: a stale result": lambda e: e.tables["rowlock_result"][0].update(value='"stale result"'),
     "fencing: no result": lambda e: e.tables["rowlock_result"].clear(),
     "fencing: a result of a dead job": lambda e: e.rows["result"].update(state="dead"),

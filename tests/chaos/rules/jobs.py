@@ -110,7 +110,7 @@ def transactional_effects(h: History) -> Cases:
     """Transactional effects happened exactly once"""
     for item in h.committed_items:
         if item.name.startswith("transactional."):
-            done = any(job.state in {"succeeded", "dead"} for job in h.jobs_by_item[item.id])
+            done = any(job.state == "succeeded" for job in h.jobs_by_item[item.id])  # a raised `Dead` rolls back
         elif h.setup.queue_tables.get(item.name, {}).get("transactional"):
             done = any(row.processed_at is not None for row in h.rows_by_item[item.id])
         else:
@@ -120,7 +120,7 @@ def transactional_effects(h: History) -> Cases:
         for each in (h.executions[effect.execution] for effect in effects[:1]):
             message = f"{item.id} ({item.name}) has the effect of a handler that ended with {each.outcome}"
             yield case(
-                each.outcome in {"returned", "dead"},
+                each.outcome == "returned",
                 message,
                 (h.executions_by_item[item.id][0].start, each.end or each.start),
             )
