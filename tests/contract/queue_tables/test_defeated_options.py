@@ -329,6 +329,7 @@ def test_the_machines_local_time_is_refused_in_the_east(migrated_database: Datab
 
 
 @pytest.mark.databases(*SERVERS, reason="Q13: SQLite's sessions have no zone")
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
 def test_a_naive_utc_is_refused_if_a_western_session_reads_it(migrated_database: Database) -> None:
     # contract: Q13
     with pytest.raises(StartRefused, match=r"hours late.*func.now\(\)"):
@@ -346,6 +347,7 @@ def test_a_naive_utc_is_refused_if_a_western_session_reads_it(migrated_database:
         pytest.param("UTC", ZONELESS, datetime.now, id="utc"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
 def test_a_default_that_is_due_at_once_runs(migrated_database: Database, zone: str, kind: Any, default: Any) -> None:
     # contract: Q13
     assert run_in_zones(migrated_database, zone, zone, sa.Column("run_at", kind, default=default)) == ["a"]
@@ -368,6 +370,7 @@ def test_the_machines_local_time_runs_if_its_session_reads_it(migrated_database:
         (EAST, "UTC", ZONELESS, datetime.now, True),
     ],
 )
+@pytest.mark.filterwarnings("ignore:datetime.datetime.utcnow:DeprecationWarning")
 async def test_asyncpg_reads_a_naive_time_in_the_machines_zone(
     migrated_database: Database, machine: str, session: str, kind: Any, default: Any, is_late: bool
 ) -> None:

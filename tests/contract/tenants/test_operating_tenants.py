@@ -485,14 +485,15 @@ def test_a_failure_group_stays_on_the_page_if_its_newest_job_is_purged_meanwhile
     assert "Failures 2" in ada.text("/failures")
 
 
-@pytest.mark.parametrize("path", ["/failures", "/queues"])
-def test_failures_and_queues_scan_the_pending_jobs_once(ada: Visitor, shop: Shop, path: str) -> None:  # contract: D4
+@pytest.mark.parametrize(("path", "parts"), [("/failures", ["attempt > 0", "attempt = 0"]), ("/queues", [""])])
+def test_failures_and_queues_read_each_pending_job_once(ada: Visitor, shop: Shop, path: str, parts: list[str]) -> None:
+    # contract: D4
     statements: list[str] = []
     sa.event.listen(
         shop.app.databases["default.hooli"].engine(), "before_cursor_execute", lambda *a: statements.append(a[2])
     )
     assert "Failures 3" in ada.text(path)
-    assert "".join(statements).count("WHERE state = 'pending'") == 1
+    assert re.findall(r"WHERE state = 'pending'(?: AND (attempt . 0))?", "".join(statements)) == parts
 
 
 # --- a schema that fails --------------------------------------------------------------------------------------
