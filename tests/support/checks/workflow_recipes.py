@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+from sqlalchemy import create_engine, text
+
 from rowlock.testing import TestApp
 
 
@@ -15,6 +17,26 @@ def the_child_has_its_own_attempts(page: Any) -> None:
             t.drain()
             t.advance(hours=1)
         assert page.dispatch.result(job.id) == "label 7"
+
+
+def a_retry_adds_nothing(page: Any) -> None:
+    page.app.migrate()
+    with create_engine("sqlite:///shop.db").begin() as connection:
+        connection.execute(text("CREATE TABLE item (cart integer, price integer)"))
+    requests = [("first", 300), ("second", 200), ("first", 300), ("third", 1)]
+    with page.app.worker_thread():
+        assert [page.add_to_cart(7, *request) for request in requests] == [300, 500, 300, 501]
+        job = page.auction.enqueue()
+        assert [page.raise_bid(job.id, *request) for request in requests] == [300, 500, 300, 501]
+
+
+def the_first_signal_counts(page: Any) -> None:
+    with TestApp(page.app) as t:
+        job = page.offer.enqueue()
+        for event in ("withdrawn", "paid"):
+            page.offer.signal(page.event, event, id=job.id)
+        t.drain()
+        assert page.offer.result(job.id) == "withdrawn"
 
 
 def both_must_sign_by_the_deadline(page: Any) -> None:
