@@ -37,13 +37,15 @@ from bench.snapshot import report as snapshot_report
 from bench.snapshot import runs as snapshot
 
 KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
+WITH_OWN_SERVERS = ("features", "overload")
 
 
 def main(arguments: list[str] | None = None) -> int:
     options = _options(arguments)
     results = Results(options.out, resume=options.resume)
     has_missed = "overload" in options.parts and not _overload(options, results)
-    if options.parts == ["overload"]:  # it has its own server
+    has_missed |= "features" in options.parts and not _features(options, results)
+    if set(options.parts) <= set(WITH_OWN_SERVERS):
         return int(has_missed)
     kinds = [kind for kind in options.database or KINDS if _reachable(kind)]
     if kinds and "everyday" in options.parts:
@@ -73,7 +75,11 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parts = ["everyday", *PART]
     libraries = sorted({*PEERS, *snapshot.LIBRARIES})
-    parser.add_argument("parts", nargs="*", choices=[*parts, "overload", []], help="all but overload if none is named")
+    parser.add_argument(
+        "parts", nargs="*", choices=[*parts, *WITH_OWN_SERVERS], help="all but features and overload if none is named"
+    )
+    parser.add_argument("--row", action="append", help="of the features part: a name, a subject or a pattern with *")
+    parser.add_argument("--against", type=Path, help="another checkout, on which the features part runs in turn")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
     parser.add_argument("--library", action="append", choices=libraries, help="of everyday, overload and snapshot")
     parser.add_argument(
@@ -91,7 +97,9 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
     parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
     parser.add_argument("--database", action="append", choices=KINDS)
-    parser.add_argument("--rounds", type=int, help="of all contenders in turn: 3; the medians count")
+    parser.add_argument(
+        "--rounds", type=int, help="of all contenders in turn: 3, or 1 for features alone; medians count"
+    )
     parser.add_argument(
         "--singles",
         type=int,
@@ -109,6 +117,12 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--out", type=Path, default=Path("bench-results.jsonl"))
     options = parser.parse_args(arguments)
+    if options.rounds is not None and options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    if (options.row or options.against) and "features" not in options.parts:
+        parser.error("--row and --against need the part features")
+    if options.parts == ["features"] and not options.against:
+        options.rounds = options.rounds or 1
     full, quick = (3, 1_000, 10_000, 1_000_000, 3_000), (1, 100, 2_000, 20_000, 300)
     names = ("rounds", "singles", "many", "history", "jobs")
     for name, number in zip(names, quick if options.quick else full, strict=True):
@@ -156,6 +170,12 @@ def _everyday(kinds: list[str], options: argparse.Namespace, results: Results) -
                 results.add(kind, "everyday", of, row, f"{name:<12}{library:<14}{text}")
     if options.out.exists():
         options.out.with_suffix(".svg").write_text(report.chart(report.panels(read(options.out))), encoding="utf-8")
+
+
+def _features(options: argparse.Namespace, results: Results) -> bool:
+    from bench.features import runs  # it needs tests/ on the path
+
+    return runs.measure(options.database or list(KINDS), options, results)
 
 
 def _overload(options: argparse.Namespace, results: Results) -> bool:

@@ -52,10 +52,10 @@ class Place:
 
 
 @contextmanager
-def place(kind: str, suffix: str = "") -> Generator[Place]:
+def place(kind: str, suffix: str = "", server_url: str | None = None) -> Generator[Place]:
     """An empty database of this kind, gone afterwards. Raises what the driver raises if there is none.
 
-    `suffix` tells it from another one that is there at the same time.
+    `suffix` tells it from another one that is there at the same time. `server_url` replaces the usual server.
     """
     if kind == "sqlite":
         folder = Path(tempfile.mkdtemp(prefix="rowlock-bench-"))
@@ -68,12 +68,12 @@ def place(kind: str, suffix: str = "") -> Generator[Place]:
         with _redis() as url:
             yield Place(kind, url)
         return
-    if not DEFAULTS[kind]:
+    if not (server_url := server_url or DEFAULTS[kind]):
         raise ConnectionError(f"ROWLOCK_TEST_{kind.upper()}_URL isn't set")
     name = NAME + suffix
-    server = Place(kind, DEFAULTS[kind])
+    server = Place(kind, server_url)
     server.execute(f"DROP DATABASE IF EXISTS {name}", f"CREATE DATABASE {name}")
-    url = make_url(DEFAULTS[kind]).set(database=name).render_as_string(hide_password=False)
+    url = make_url(server_url).set(database=name).render_as_string(hide_password=False)
     try:
         yield Place(kind, url)
     finally:

@@ -14,34 +14,12 @@ import psutil
 
 from bench import drain, program
 from bench.places import Place
+from bench.servers import SERVERS
 from support import own
 from support.urls import plain
 
 SLOTS = {"bulk": 100, "single": 4}
 """The worker's slots in each case. Jobs come from one `enqueue_many`, or from an `enqueue` each."""
-
-
-class Durable(own.OwnServer):
-    """A test server without the shortcuts that save writes."""
-
-    in_memory = False
-
-    def command(self) -> list[str]:
-        shortcuts = ("--fsync", "--full_page_writes", "--innodb-flush-log", "--innodb-doublewrite", "--skip-log-bin")
-        binlog = [] if self.scheme == "postgresql" else ["--log-bin=binlog", "--binlog-format=ROW", "--sync-binlog=1"]
-        return [option for option in super().command() if not option.startswith(shortcuts)] + binlog
-
-
-class PostgreSQL(Durable, own.OwnPostgres): ...
-
-
-class MariaDB(Durable, own.OwnMariaDB): ...
-
-
-class MySQL(Durable, own.OwnMySQL): ...
-
-
-SERVERS = {each.scheme: each for each in (PostgreSQL, MariaDB, MySQL)}
 
 
 class Cost(NamedTuple):

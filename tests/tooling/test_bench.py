@@ -242,3 +242,22 @@ def test_the_snapshot_report_labels_a_run_that_was_stopped(tmp_path: Path, monke
     stopped = "PgQueuer 1.0, stopped after 70 s at 10,500 jobs"
     assert f"| Rowlock | 2,000 | 2,000 | 2,000 | 2,000 |\n| {stopped} | 500 |  |  | 250 |" in page.read_text()
     assert stopped in ET.parse(tmp_path / "assets/snapshot.svg").getroot().itertext()
+
+
+def features(folder: Path, *arguments: str, timeout: float = 280) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "bench", "features", "--quick", f"--out={folder / 'out.jsonl'}", *arguments]
+    env = os.environ | {"PYTHONPATH": str(ROOT / "tests")}
+    return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=timeout)
+
+
+@pytest.mark.rest
+def test_a_feature_is_compared_with_another_checkout(tmp_path: Path) -> None:
+    other = shutil.copytree(ROOT / "src/rowlock", tmp_path / "other/src/rowlock")
+    with (other / "public.py").open("a") as file:
+        file.write("_once = Job.enqueue\nJob.enqueue = lambda job, n: [_once(job, n), _once(job, n)]\n")
+    done = features(tmp_path, "--database=sqlite", "--row=enqueue.single", f"--against={tmp_path / 'other'}")
+    assert done.returncode == 0, done.stderr
+    [row] = rows(tmp_path)
+    assert (row["usual"]["statements"], row["tenfold"]["statements"]) == (1, 1)
+    assert row["ratios"]["statements"] == [0.5]
+    assert "0.50 (0.50 to 0.50)" in done.stdout
