@@ -103,6 +103,11 @@ class Capacity:
         """Return a limit's values. A limit that no worker has declared yet has a concurrency of 0."""
         return self._limits.get(limit.partition(":")[0], _UNKNOWN)
 
+    @property
+    def has_rates(self) -> bool:
+        """Whether a limit that was looked up has a rate, so that time alone can let a job start."""
+        return bool(self._starts)
+
     def look_up(self, limits: Iterable[str | None]) -> None:
         """Load the start counts of these rate limits, unless they are cached."""
         uncached = {name for name in limits if name is not None and name not in self._starts}

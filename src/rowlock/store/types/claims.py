@@ -20,6 +20,10 @@ class ClaimTicket:
         """Whether the claim ended while taking jobs with a lock or a limit. Those commit before the others."""
         self.is_partial = False
         """Whether the claim returned the records of its first commit, and lost the response to its second."""
+        self.may_find_plain = True
+        """False once the claim of limited jobs has read the queue's front, and has seen no plain job there."""
+        self.has_successors = False
+        """Whether the claim took limited jobs, and left only jobs that wait for a settlement in this queue."""
 
 
 class Bookmark(NamedTuple):

@@ -1,0 +1,102 @@
+"""How many statements it takes to get from one job or step to the next, with BEGIN and COMMIT.
+
+Nothing here may depend on the machine's speed. So regular polls are a minute apart, services without a part in a
+hand-off aren't counted, and the cheapest stretch of a long run decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context
+from rowlock.worker.process.serve import workers
+from support.databases import Database
+from support.live import Live
+from support.waiting import wait_until_async, work_for
+
+pytestmark = pytest.mark.databases("postgresql", reason="K4: without notifications, quick polls follow all work")
+
+POLICY: dict[str, Any] = {"max_attempts": 1, "timeout": 60}
+INVOLVED = {"claim:default", "settler", "batches", "waker", "compensator"}
+TIMERS = (
+    "worker.claim.poll_interval.THROTTLED_S",
+    "store.jobs.leases.WAIT_LIST_POLL_S",
+    "features.batches.finalizer.LONGEST_PAUSE_S",
+    "features.steps.compensator.PAUSE_S",
+    "features.steps.waker.THROTTLED_S",
+    "features.steps.waker.SCAN_EVERY_S",
+)
+STRETCH = 3
+
+
+class Program(Live):
+    """An application that counts its statements between the calls of `reach`."""
+
+    def __init__(self, app_factory: Callable[..., App], database: Database) -> None:
+        super().__init__(app_factory, database, poll_ms=60_000)
+        self.sent: list[str] = []
+        self.marks: list[int] = []
+
+    def note(self, connection: sa.Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        sender = ""
+        with suppress(RuntimeError):  # a thread has no task
+            sender = task.get_name() if (task := asyncio.current_task()) else ""
+        is_involved = not sender.startswith("rowlock ") or sender.removeprefix("rowlock ") in INVOLVED
+        if is_involved and connection.engine.url.database == self.database.parsed.database:
+            self.sent.append(f"{sender}: {' '.join(statement.split())[:120]}")
+
+    async def reach(self) -> None:
+        self.marks.append(len(self.sent))
+
+    async def until_idle(self) -> None:
+        [db_worker] = workers(self.app)[0].database_workers
+        await wait_until_async(lambda: all(each.pacer.pause for each in db_worker.fetchers))
+
+    async def check(self, *, hand_offs: int, at_most: int) -> None:
+        """Wait for this many hand-offs, and check their cost."""
+        for number in range(hand_offs + 1):
+            await wait_until_async(lambda number=number: len(self.marks) > number)
+        stretches = zip(self.marks, self.marks[STRETCH:], strict=False)
+        cheapest = min((self.sent[first:last] for first, last in stretches), key=len)
+        assert 0 < len(cheapest) <= STRETCH * at_most, "\n".join(cheapest)
+
+
+@pytest.fixture
+def program(app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch) -> Iterator[Program]:
+    for name in TIMERS:
+        monkeypatch.setattr(f"rowlock.{name}", 60.0)
+    program = Program(app_factory, database)
+    sa.event.listen(sa.Engine, "before_cursor_execute", program.note)
+    yield program
+    sa.event.remove(sa.Engine, "before_cursor_execute", program.note)
+
+
+@pytest.mark.parametrize("seconds", [0.1, 0.0])
+async def test_a_job_behind_a_busy_lock_takes_nine_statements(program: Program, seconds: float) -> None:  # contract: K4
+    @program.jobs.job(name="locked", lock="door", **POLICY)
+    async def locked(number: int) -> None:
+        await program.reach()
+        await work_for(seconds)
+
+    locked.enqueue_many(range(12))
+    async with program.worker():
+        await program.check(hand_offs=11, at_most=9)
+
+
+async def test_a_step_and_a_sleep_take_thirteen_statements(program: Program) -> None:  # contract: K4
+    @program.jobs.job(name="sleeps", **POLICY)
+    async def sleeps(ctx: Context) -> None:
+        for number in range(8):
+            await ctx.astep(f"step {number}", program.reach)
+            await ctx.asleep(f"sleep {number}", 0.2)
+
+    async with program.worker():
+        await program.until_idle()
+        sleeps.enqueue()
+        await program.check(hand_offs=7, at_most=13)
