@@ -64,8 +64,8 @@ class Rescuer(Service):
         exhausted = await self.query(self.db.arun_if_due(fail_exhausted, MAX_BATCH))
         if exhausted:
             log.warning(
-                "database %r: gave up on %s with no attempts left or with invalid limits. Run `rowlock jobs list "
-                "--state dead` for details.",
+                "database %r: gave up on %s with no attempts left or with invalid limits. Run `rowlock jobs list` "
+                "with `--state dead` or `--state blocked` for details.",
                 self.db.name,
                 pluralize(len(exhausted), "job"),
             )
