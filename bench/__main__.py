@@ -15,19 +15,7 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import (
-    continuation,
-    django_backends,
-    idle,
-    idle_tenants,
-    job_kinds,
-    notify,
-    pages,
-    schedules,
-    steps,
-    tenants,
-    workflows,
-)
+from bench import django_backends, idle_tenants, notify, pages, steps, tenants
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.overload import report as overload
@@ -92,7 +80,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--rate", action="append", type=int, choices=overload.RATES, help="of the overload part")
     parser.add_argument("--workers", action="append", type=int, choices=overload.WORKERS, help="of the overload part")
-    parser.add_argument("--jobs", type=int, help="of one everyday, kinds, django or celery run: 3,000")
+    parser.add_argument("--jobs", type=int, help="of one everyday, django or celery run: 3,000")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
     parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
@@ -103,17 +91,17 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--singles",
         type=int,
-        help="polls of the idle part, enqueues of the notify part: 1,000; fewer shorten several others",
+        help="enqueues of the notify part: 1,000; fewer shorten several others",
     )
     parser.add_argument(
         "--many",
         type=int,
-        help="jobs of one batch in schedules: 10,000; five times as many wait in kinds, ten times run in snapshot",
+        help="jobs for each rate of the snapshot part: 10,000; it runs ten times as many",
     )
     parser.add_argument(
         "--history",
         type=int,
-        help="finished jobs for memory: 1,000,000; the pages part has five times as many on a server, steps a tenth",
+        help="finished jobs for memory: 1,000,000; the pages part has five times as many on a server",
     )
     parser.add_argument("--out", type=Path, default=Path("bench-results.jsonl"))
     options = parser.parse_args(arguments)
@@ -209,25 +197,6 @@ def _overload(options: argparse.Namespace, results: Results) -> bool:
     return all(verdict != "MISSED" for _, verdict, _ in verdicts)
 
 
-def _idle(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if not results.has(here.kind, "idle", {}):
-        one, many = idle.measure(here, options.singles)
-        text = f"{many:.3f} ms a poll with 200 declared jobs, {one:.3f} with one   ratio {one / many:.2f}"
-        results.add(here.kind, "idle", {}, {"one_ms": one, "many_ms": many, "ratio": one / many}, text)
-
-
-def _kinds(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if results.has(here.kind, "kinds", {"kind": job_kinds.KINDS[-1]}):
-        return
-    crowd = 5 * options.many
-    rows = job_kinds.measure(here, options.jobs, options.rounds, crowd)
-    for kind, row in rows.items():
-        text = f"{kind:<14}{row['rate']:>7,.0f}/s, {row['rate'] / rows['plain']['rate']:.2f} of plain"
-        text += f"   cpu {row['cpu_us']:>6,.0f} us   at {job_kinds.PER_SECOND} a second {row['light_cpu_us']:>6,.0f} us"
-        text += f"   enqueue {row['enqueue_us']:>4,.0f} us   beside {crowd:,} waiting {row['crowded_rate']:>7,.0f}/s"
-        results.add(here.kind, "kinds", {"kind": kind}, row, text)
-
-
 def _memory(here: Place, options: argparse.Namespace, results: Results) -> None:
     jobs = options.history
     if not results.has(here.kind, "memory", {"jobs": jobs}):
@@ -248,35 +217,14 @@ def _notify(here: Place, options: argparse.Namespace, results: Results) -> None:
             results.add(here.kind, "notify", what, {"rate": rate, "base": base, "ratio": rate / base}, text)
 
 
-def _schedules(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if not results.has(here.kind, "schedules", {}):
-        cost = schedules.measure(here, options.many, options.many / 1_000, options.rounds)
-        text = "   ".join(f"{figure} {value:,.{0 if value >= 100 else 2}f}" for figure, value in cost.items())
-        results.add(here.kind, "schedules", {}, cost, text)
-
-
 def _steps(here: Place, options: argparse.Namespace, results: Results) -> None:
     for library in steps.available(here):
         if not results.has(here.kind, "steps", {"library": library}):
             scale = min(1, options.singles / 1_000)
-            cost = steps.measure(here.kind, library, scale, options.rounds, options.history // 10)
+            cost = steps.measure(here.kind, library, scale, options.rounds)
             medians = [figure for figure in cost if not figure.endswith(("_low", "_high"))]
             text = "   ".join(f"{figure} {cost[figure]:,.2f}" for figure in medians)
             results.add(here.kind, "steps", {"library": library}, cost, f"{library:<9}{text}")
-
-
-def _workflows(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if not results.has(here.kind, "workflows", {}):
-        took = workflows.measure(here.kind, waiting := options.history // 10)
-        text = f"{took['page_ms']:,.0f} ms with {waiting:,} waiting jobs   its slowest list {took['list_ms']:,.0f} ms"
-        results.add(here.kind, "workflows", {}, took, text)
-
-
-def _continuation(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if not results.has(here.kind, "continuation", {}):
-        cost = continuation.measure(here, max(options.singles, 2 * continuation.EARLY))
-        text = "   ".join(f"{figure} {value:,.{1 if '_ms' in figure else 0}f}" for figure, value in cost.items())
-        results.add(here.kind, "continuation", {}, cost, text)
 
 
 def _snapshot(here: Place, options: argparse.Namespace, results: Results) -> None:
@@ -374,14 +322,9 @@ def _celery_memory(here: Place, options: argparse.Namespace, results: Results) -
 
 
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
-    "idle": _idle,
-    "kinds": _kinds,
     "memory": _memory,
     "notify": _notify,
-    "schedules": _schedules,
     "steps": _steps,
-    "continuation": _continuation,
-    "workflows": _workflows,
     "snapshot": _snapshot,
     "pages": _pages,
     "tenants": _tenants,

@@ -69,7 +69,7 @@ def measure(kind: str, name: str, task: str, jobs: int) -> dict[str, float]:
     """Enqueue `jobs` tasks one by one, and then run them. The first fifth is the workers' warm-up."""
     library = LIBRARIES[name]
     with place(kind, "_django") as here, ExitStack() as stack:
-        config = json.dumps({"app": library.app, "backend": library.backend, "database": _database(here)})
+        config = json.dumps({"app": library.app, "backend": library.backend, "database": database_settings(here)})
         env = {**os.environ, "DJANGO_SETTINGS_MODULE": "bench.django_project.settings", "BENCH_DJANGO": config}
         figures = json.loads(subprocess.check_output([PYTHON, "-m", "bench.django_project", task, str(jobs)], env=env))
         settle_down(here)
@@ -101,7 +101,8 @@ def measure(kind: str, name: str, task: str, jobs: int) -> dict[str, float]:
     return {"rate": (len(times) - 1) / (times[-1] - times[0]).total_seconds(), **figures}
 
 
-def _database(here: Place) -> dict[str, object]:
+def database_settings(here: Place) -> dict[str, object]:
+    """Return the entry of Django's `DATABASES`."""
     url = sa.make_url(here.url)
     sqlite = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode = WAL", "timeout": 60}
     return {

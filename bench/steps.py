@@ -20,13 +20,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import sqlalchemy as sa
 from sqlalchemy.pool import PoolProxiedConnection, _ConnectionFairy  # pyright: ignore[reportPrivateUsage]
 
 from bench.drain import cpu_s
-from bench.places import Place, place, settle_down
+from bench.places import Place, place
 from rowlock import App, Context, Signal
-from rowlock.store import schema
 
 TIMEOUT_S = 600
 IDLE_S = 10
@@ -71,13 +69,11 @@ def available(here: Place) -> list[str]:
     return ["rowlock", "dbos"] if here.kind == "postgresql" and importlib.util.find_spec("dbos") else ["rowlock"]
 
 
-def measure(database: str, library: str, scale: float, rounds: int, waiting: int) -> dict[str, float]:
+def measure(database: str, library: str, scale: float, rounds: int) -> dict[str, float]:
     """Return the medians of each case's `Usage` for one step, and of the time from a signal until its job goes on.
 
     Each of these figures also has its lowest and highest round, as `…_low` and `…_high`. A `scale` below 1 shortens
     everything.
-
-    For Rowlock, also return an idle worker's CPU time a second, without and with `waiting` jobs that wait.
     """
     ended = threading.Semaphore(0)
     figures: dict[str, float] = {}
@@ -114,12 +110,6 @@ def measure(database: str, library: str, scale: float, rounds: int, waiting: int
             for figure, values in zip(Usage._fields, zip(*net, strict=True), strict=True):
                 figures |= _spread(f"{name}_{figure}", [each / jobs / more for each in values])
         figures |= _spread("wake_up_ms", [_wake_up_ms(program, ended, scale) for _ in range(rounds)])
-        if library == "rowlock":  # in DBOS, each waiting job has a thread
-            add_waiting_jobs(here, waiting)
-            time.sleep(scale)
-            full = idle_ms()
-            figures |= {"idle_cpu_ms_per_s": 1000 * idle.cpu_ms, "waiting_cpu_ms_per_s": 1000 * full.cpu_ms}
-            figures |= {"waiting_jobs": waiting, "waiting_ratio": full.cpu_ms / idle.cpu_ms}
     return figures
 
 
@@ -267,48 +257,3 @@ def _dbos(here: Place, end: Callable[[], None]) -> Generator[Library]:
     finally:
         client.destroy()
         dbos.destroy(destroy_registry=True)
-
-
-def add_waiting_jobs(here: Place, count: int) -> None:
-    """Write jobs as their waits leave them. A third each sleeps, waits for a signal, and waits for one shared child."""
-    with closing(App(here.url, max_attempts=1, timeout=TIMEOUT_S)) as app:
-        later = app.job(name="child")(_same).using(delay="1d")
-        child = later.enqueue(0).id
-        later.enqueue_many(range(count))
-    job, batch = schema.job.c, schema.batch.c
-
-    def copy(table: sa.Table, where: sa.ColumnElement[bool], **values: Any) -> sa.Insert:
-        columns = [each if isinstance(each, sa.ColumnElement) else sa.literal(each) for each in values.values()]  # pyright: ignore[reportUnknownVariableType]
-        return table.insert().from_select(list(values), sa.select(*columns).where(where))  # pyright: ignore[reportUnknownArgumentType]
-
-    sleeps, signals, parents = ((job.id > child) & (job.id % 3 == rest) for rest in range(3))
-    step = {"job_id": job.id, "name": "wait", "number": 1, "status": "waiting"}
-    step |= {"started_at": job.created_at, "saved_at": job.created_at}
-    children = f'{{"jobs":["child"],"children":[[{child},0]],"failed":{{}}}}'
-    engine = here.engine()
-    with engine.connect() as conn:
-        for statement in (
-            copy(
-                schema.batch,
-                parents,
-                job=job.job,
-                request="",
-                parent_id=job.id,
-                waits_for_id=child,
-                created_at=job.run_at,
-            ),
-            copy(schema.batch_job, batch.waits_for_id == child, batch_id=batch.id, job_id=child),
-            copy(schema.step, sleeps, **step, kind="sleep", value="null", until=job.run_at),
-            copy(schema.step, signals, **step, kind="signal", value="null", until=job.run_at, signal_name="go"),
-            copy(
-                schema.step,
-                parents & (batch.parent_id == job.id),
-                **step,
-                kind="children",
-                value=children,
-                batch_id=batch.id,
-            ),
-        ):
-            conn.execute(statement)
-    engine.dispose()
-    settle_down(here)

@@ -25,7 +25,7 @@ def main() -> None:
     gc.freeze()  # otherwise one block pays for a collection of all imported modules
     with Run(Place(task["kind"], task["url"]), meter, task["size"]) as run:
         ROWS[task["row"]].scenario(run)
-    _warm_up, usual, tenfold = run.costs
+    *_warm_up, usual, tenfold = run.costs
     (folder / "costs.json").write_text(json.dumps({"usual": usual, "tenfold": tenfold}))
 
 

@@ -13,26 +13,29 @@ from bench.features.meter import Meter, Tally
 from bench.places import Place
 from rowlock import App, Job
 
+URL = "BENCH_URL"
+"""The environment variable with the database's URL, for programs that a process has to import."""
 TIMEOUT_S = 120
 SETTLE_S = 0.05
 """The time that a worker gets to settle the last job, which still counts."""
 
 
 class Row(NamedTuple):
-    """A scenario, and its usual size."""
+    """A scenario, its usual size, and its databases if it doesn't run on all."""
 
     scenario: Callable[[Run], None]
     size: int
+    databases: tuple[str, ...] | None
 
 
 ROWS: dict[str, Row] = {}
 
 
-def row[F: Callable[[Run], None]](size: int) -> Callable[[F], F]:
+def row[F: Callable[[Run], None]](size: int, databases: tuple[str, ...] | None = None) -> Callable[[F], F]:
     """Add a scenario to `ROWS`. The function `busy_lock` in `rows/locks.py` is named `locks.busy_lock`."""
 
     def add(scenario: F) -> F:
-        ROWS[f"{scenario.__module__.rpartition('.')[2]}.{scenario.__name__}"] = Row(scenario, size)
+        ROWS[f"{scenario.__module__.rpartition('.')[2]}.{scenario.__name__}"] = Row(scenario, size, databases)
         return scenario
 
     return add

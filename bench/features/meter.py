@@ -7,7 +7,7 @@ import sqlite3
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,7 @@ class Tally:
         return os.fstat(self._file).st_size
 
 
+@cache
 def count_sqlite_statements() -> None:
     """Count the statements of this process's future connections. SQLite has no server that could do it."""
     statements = Tally("statements")

@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from bench.features import report, rows
-from bench.features.harness import ROWS
+from bench.features.harness import ROWS, URL
 from bench.features.meter import FOLDER
 from bench.places import place
 from bench.results import Results
@@ -25,7 +25,6 @@ from support import own
 from support.urls import plain
 
 ROOT = Path(__file__).resolve().parents[2]
-URL = "BENCH_URL"
 
 
 class RowFailed(Exception):
@@ -41,7 +40,8 @@ def measure(kinds: list[str], options: argparse.Namespace, results: Results) -> 
         try:
             with _server(kind) as server:
                 print(report.header(is_compared=len(sources) > 1), flush=True)
-                outcomes += [_measure_row(name, server, sources, options, results) for name in names]
+                supported = [name for name in names if kind in (ROWS[name].databases or kinds)]
+                outcomes += [_measure_row(name, server, sources, options, results) for name in supported]
         except own.CannotStart as error:
             print(f"{kind}: left out, {error}", file=sys.stderr)
     return bool(outcomes) and all(outcomes)

@@ -31,7 +31,7 @@ def transactional_async(run: Run) -> None:
 @row(100)
 def in_process(run: Run) -> None:
     """The processes have started before."""
-    from bench.features.process_program import app, in_process
+    from bench.features.programs.processes import app, in_process
 
     app.migrate()
     run.app = app

@@ -2,10 +2,10 @@
 
 import os
 
-from bench.features.harness import finish
+from bench.features.harness import TIMEOUT_S, URL, finish
 from rowlock import App
 
-app = App(os.environ["BENCH_URL"], max_attempts=3, timeout=120)
+app = App(os.environ[URL], max_attempts=3, timeout=TIMEOUT_S)
 
 
 @app.job(executor="process")

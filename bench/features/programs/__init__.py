@@ -1,0 +1,1 @@
+"""Programs that must be declared at module level. Only a row's process can import them."""
