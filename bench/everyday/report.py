@@ -31,6 +31,14 @@ STEPS = {
     "child_ms": "A single child: ms until its parent goes on",
     "wake_up_ms": "A signal: ms from sending it until the workflow goes on",
 }
+KINDS = {
+    "jobs.plain": "Plain",
+    "jobs.transactional": "Transactional",
+    "locks.many_locks": "Many locks",
+    "locks.busy_lock": "One busy lock",
+    "locks.ordered_many_locks": "Ordered, many locks",
+}
+"""The columns of the table of locked and transactional jobs, by their rows in the part `features`."""
 Panels = dict[str, dict[str, float]]
 """The values by title and contender."""
 Cells = dict[str, dict[str, Any]]
@@ -50,7 +58,7 @@ def panels(rows: list[dict[str, Any]]) -> Panels:
 
 
 def other_tables(rows: list[dict[str, Any]]) -> dict[str, Cells]:
-    """Return the latest figures of the parts `celery`, `kinds` and `steps` on PostgreSQL, by part."""
+    """Return the latest figures of the parts `celery`, `features` and `steps` on PostgreSQL, by part."""
     found: dict[str, Cells] = {}
     for row in (row for row in rows if row["database"] == "postgresql"):
         of, cells = row["of"], []
@@ -62,14 +70,16 @@ def other_tables(rows: list[dict[str, Any]]) -> dict[str, Cells]:
                 if of == {"pool": "prefork", "work_ms": 0, "chains": False}:
                     calls = statistics.median(run["enqueues_per_s"] for run in runs)
                     cells.append(("Calls of `delay` a second", name, calls))
-        elif row["part"] == "kinds":
-            cells = [("Empty jobs a second", of["kind"].capitalize(), row["rate"])]
         elif row["part"] == "steps":
             name = {"rowlock": "Rowlock", "dbos": "DBOS"}[of["library"]]
             for figure, title in STEPS.items():
                 cells.append((title, name, span(row[f"{figure}_low"], row[f"{figure}_high"])))
         for title, name, value in cells:
             found.setdefault(row["part"], {}).setdefault(title, {})[name] = value
+    features = (row for row in rows if (row["database"], row["part"]) == ("postgresql", "features"))
+    rates = {row["of"]["row"]: row["tenfold"]["per_s"] for row in features}
+    if columns := {title: rates[name] for name, title in KINDS.items() if name in rates}:
+        found["features"] = {"Empty jobs a second": columns}
     return found
 
 
@@ -125,13 +135,14 @@ def span(low: float, high: float) -> str:
 def publish(results: Path, docs: Path) -> None:
     """Write the chart, and the tables of the performance page."""
     rows = read(results)
-    if not (found := panels(rows)):
-        raise SystemExit(f"{results} has no everyday results; run make bench ARGS=everyday")
-    (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
-    image = "![Bar chart of the table below](../assets/performance.svg)"
-    day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
     sections = {part: table(figures) for part, figures in other_tables(rows).items()}
-    sections["results"] = f"{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured."
+    if found := panels(rows):
+        (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
+        image = "![Bar chart of the table below](../assets/performance.svg)"
+        day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
+        sections["results"] = f"{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured."
+    if not sections:
+        raise SystemExit(f"{results} has no figures for the performance page. Run the commands beside its tables.")
     replace_sections(docs, sections)
 
 

@@ -46,16 +46,16 @@ def rows(folder: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.rest
 def test_an_interrupted_benchmark_resumes(tmp_path: Path) -> None:
-    parts = ("--database", "sqlite", "idle", "memory")
+    parts = ("--database", "sqlite", "steps", "memory")
     first = bench(tmp_path, "--quick", *SMALL, *parts)
     assert first.returncode == 0, first.stderr
     found = rows(tmp_path)
     assert len(first.stdout.splitlines()) == len(found)
-    kept = [line for line in (tmp_path / "out.jsonl").read_text().splitlines(keepends=True) if '"idle"' not in line]
+    kept = [line for line in (tmp_path / "out.jsonl").read_text().splitlines(keepends=True) if '"steps"' not in line]
     (tmp_path / "out.jsonl").write_text("".join(kept) + '{"database": "sql')
     again = bench(tmp_path, "--quick", "--resume", *SMALL, *parts)
     assert again.returncode == 0, again.stderr
-    assert [line.split()[:2] for line in again.stdout.splitlines()] == [["sqlite", "idle"]]
+    assert [line.split()[:2] for line in again.stdout.splitlines()] == [["sqlite", "steps"]]
 
 
 @pytest.mark.rest
@@ -78,16 +78,9 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
                 "light-20",
             )
         ),
-        ("idle", {}),
-        *(("kinds", {"kind": kind}) for kind in ("plain", "transactional", "locked", "ordered")),
         ("memory", {"jobs": 5000}),
-        ("schedules", {}),
         ("steps", {"library": "rowlock"}),
-        ("continuation", {}),
-        ("workflows", {}),
     ]
-    [endless] = (row for row in found if row["part"] == "continuation")
-    assert 0 < endless["last_statements"] <= endless["early_statements"]
 
     (tmp_path / "assets").mkdir()
     (tmp_path / "is-it-for-me").mkdir()
@@ -112,7 +105,10 @@ def test_publishing_fills_the_other_tables(tmp_path: Path) -> None:
     found = [
         {"part": "everyday", "of": {"scenario": "io", "library": "rowlock"}, "jobs_per_s": 1},
         {"part": "celery", "of": {"pool": "prefork", "work_ms": 0, "chains": False}, "runs": runs},
-        *({"part": "kinds", "of": {"kind": kind}, "rate": rate} for kind, rate in (("plain", 801), ("locked", 802))),
+        *(
+            {"part": "features", "of": {"row": name}, "tenfold": {"per_s": rate}}
+            for name, rate in (("locks.busy_lock", 802), ("enqueue.many", 803), ("locks.many_locks", 801))
+        ),
         {"part": "steps", "of": {"library": "dbos"}, **ranges},
     ]
     lines = (json.dumps(row | {"at": 0, "database": "postgresql"}) for row in found)
@@ -142,11 +138,11 @@ def test_a_kept_database_is_loaded_once(tmp_path: Path) -> None:
 @pytest.mark.rest
 def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
     two = ("--database", "postgresql", "--database", "sqlite")
-    done = bench(tmp_path, "--quick", *SMALL, *two, "idle", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
+    done = bench(tmp_path, "--quick", *SMALL, *two, "memory", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
     assert done.returncode == 0, done.stderr
     assert "postgresql: left out, OperationalError" in done.stderr
     assert {row["database"] for row in rows(tmp_path)} == {"sqlite"}
-    alone = bench(tmp_path, "--quick", *SMALL, *two[:2], "idle", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
+    alone = bench(tmp_path, "--quick", *SMALL, *two[:2], "memory", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
     assert alone.returncode == 1
 
 
@@ -159,7 +155,7 @@ def test_each_database_gets_its_measurements(tmp_path: Path, kind: str) -> None:
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
-    parts = {"everyday", "idle", "kinds", "memory", "schedules", "steps", "continuation", "workflows", "pages"}
+    parts = {"everyday", "memory", "steps", "pages"}
     parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
     parts |= set() if kind == "sqlite" else {"idle-tenants"}
     assert {row["part"] for row in found} == parts
@@ -261,3 +257,28 @@ def test_a_feature_is_compared_with_another_checkout(tmp_path: Path) -> None:
     assert (row["usual"]["statements"], row["tenfold"]["statements"]) == (1, 1)
     assert row["ratios"]["statements"] == [0.5]
     assert "0.50 (0.50 to 0.50)" in done.stdout
+
+
+@pytest.mark.rest
+def test_rows_of_features_are_picked_by_name(tmp_path: Path) -> None:
+    names = ["jobs.plain", "workflows.child", "django.backlog", "dashboard.failures_dead"]
+    done = features(tmp_path, "--database=sqlite", *(f"--row={name}" for name in names), "--row=tables")
+    assert done.returncode == 0, done.stderr
+    assert [row["of"]["row"] for row in rows(tmp_path)] == [*names, "tables.lease"]
+    assert all(row["tenfold"][figure] > 0 for row in rows(tmp_path) for figure in ("statements", "cpu_ms"))
+    unknown = features(tmp_path, "--database=sqlite", "--row=lock")
+    assert unknown.returncode == 1
+    assert "locks.busy_lock" in unknown.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
+def test_every_row_of_features_runs(tmp_path: Path, kind: str) -> None:
+    done = features(tmp_path, f"--database={kind}", timeout=1700)
+    if f"{kind}: left out" in done.stderr and os.environ.get("CI") != "true":
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
+    costs = {row["of"]["row"]: row["tenfold"] for row in rows(tmp_path)}
+    assert costs["enqueue.single"]["statements"] == pytest.approx(1, abs=0.1)
+    assert (costs["jobs.plain"]["server_ms"] > 0) == (kind != "sqlite")

@@ -18,6 +18,7 @@ from rowlock.errors import ArgumentError, CorruptPayload, KitError, NotFound, Si
 from rowlock.features.steps import continuation, operations, sql, waker, waking
 from rowlock.testing import TestApp, context
 from support.databases import Database
+from support.jobtable import statements
 from support.live import Live
 from support.shop import Shop
 from support.waiting import wait_until_async
@@ -244,6 +245,24 @@ def test_a_job_continues_with_its_key_its_signals_and_its_values(shop: Shop, is_
     assert (by_key.published(stage), list(t.steps(id))) == (Stage("15"), ["hear:0"])
     assert ((job := t.jobs.get(id)).headers, job.run_number, job.continued_at) == ({"from": "é"}, 3, t.now)
     assert shop.count("rowlock_signal") == 0
+
+
+def test_a_late_run_takes_no_more_statements_than_an_early_one(shop: Shop) -> None:  # contract: U16
+    sent_before: dict[int, int] = {}
+
+    @shop.job()
+    def chat(ctx: Context) -> None:
+        sent_before[ctx.run_number] = len(sent)
+        n = ctx.wait_signal("hear", say, timeout="1h")
+        ctx.publish("heard", stage, Stage(str(n)))
+        if ctx.run_number <= 40:
+            ctx.step("next", chat.signal, say, n + 1, id=ctx.id, dedupe=str(n))
+            ctx.continue_as_new()
+
+    with statements(sa.Engine) as sent:
+        chat.signal(say, 1, id=chat.enqueue().id)
+        shop.t.drain()
+    assert 0 < sent_before[41] - sent_before[40] <= sent_before[11] - sent_before[10]
 
 
 def test_dedupe_holds_for_the_current_and_the_previous_run(shop: Shop) -> None:  # contract: U16
