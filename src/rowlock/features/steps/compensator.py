@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
+from rowlock.features.steps.waking import GIVEN_UP
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
-from rowlock.store.types.claims import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 from rowlock.worker.monitoring.events import Event
@@ -20,7 +22,7 @@ PAUSE_S = 1.0
 
 
 class Compensator(Service):
-    """A service that checks the compensating jobs once a second, and at once when a child may have ended here."""
+    """A service that checks the compensating jobs once a second, and at once when their children have ended."""
 
     max_idle_pause_s = 10.0
 
@@ -28,20 +30,14 @@ class Compensator(Service):
         super().__init__(context.db, context.health("compensator"))
         self._context = context
         self._after = 0
-        self._awaits_children = False
 
     def probe(self) -> Probe:
         """Return the query for compensating jobs."""
         return Probe([compensating.any_compensating(self.db)])
 
-    def skipped_round(self, polled_at: float) -> None:
-        """Note that no job is compensating."""
-        self._awaits_children = False
-
-    def settled(self, record: Claimed) -> None:
-        """Check again soon, if this job may be a compensation or a child of a compensating job."""
-        if self._awaits_children and record.batch_id is not None:
-            self._awaits_children = False
+    def notified(self, queues: Collection[str]) -> None:
+        """Check now, if this worker has ended the batch of a parent that has given up."""
+        if GIVEN_UP in queues:
             self.wake()
 
     async def work(self) -> float:
@@ -63,7 +59,6 @@ class Compensator(Service):
         ids, self._after = await self.query(self.db.aread(compensating.find_ready, self._after))
         has_changed = False
         for id in ids:
-            self._awaits_children = True
             has_stopped, has_cancelled = await self._stop_children(id)
             if advanced := await self._advance(id) if has_stopped else None:
                 self._announce(advanced)

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context
+from rowlock import App, Context, Dead
+from rowlock.worker.background_service import Service
 from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.live import Live
@@ -53,6 +54,10 @@ class Program(Live):
 
     async def reach(self) -> None:
         self.marks.append(len(self.sent))
+
+    def service(self, name: str) -> Service:
+        [db_worker] = workers(self.app)[0].database_workers
+        return next(each for each in db_worker._feature_services if each.health.beat.name == name)
 
     async def until_idle(self) -> None:
         [db_worker] = workers(self.app)[0].database_workers
@@ -100,3 +105,21 @@ async def test_a_step_and_a_sleep_take_thirteen_statements(program: Program) -> 
         await program.until_idle()
         sleeps.enqueue()
         await program.check(hand_offs=7, at_most=13)
+
+
+async def test_a_compensation_takes_thirty_statements(program: Program) -> None:  # contract: U20
+    @program.jobs.job(name="undo", **POLICY)
+    async def undo(number: int) -> None:
+        await program.reach()
+
+    @program.jobs.job(name="saga", **POLICY)
+    async def saga(ctx: Context) -> None:
+        for number in range(12):
+            await ctx.aadd_compensation(f"undo {number}", undo.prepare(number))
+        raise Dead("given up")
+
+    async with program.worker():
+        saga.enqueue()
+        await wait_until_async(lambda: program.events_of("settled"))
+        program.service("compensator").wake()  # only its poll finds a new saga
+        await program.check(hand_offs=11, at_most=30)
