@@ -17,3 +17,5 @@ class Batch:
 
     Every batch that contains the running job also waits for the jobs that are enqueued with this handle.
     """
+    _is_uncommitted: bool = field(default=False, compare=False, repr=False)
+    """Whether the handle is only used in the transaction that inserts the batch, so that nobody else can end it."""

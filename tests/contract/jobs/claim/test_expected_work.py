@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
+from math import inf
 from typing import Any
 
 import pytest
 
 from rowlock import App, Context
+from rowlock.worker.claim.fetcher import Fetcher
 from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.live import Live
@@ -41,8 +43,12 @@ class Program(Live):
     async def started(self, name: str) -> None:
         await self.signals[f"{name} started"].wait_async()
 
+    @property
+    def fetcher(self) -> Fetcher:
+        return workers(self.app)[0].database_workers[0].fetchers[0]
+
     async def until_idle(self) -> None:
-        [fetcher] = workers(self.app)[0].database_workers[0].fetchers
+        fetcher = self.fetcher
         await wait_until_async(lambda: fetcher.pacer.pause and fetcher.pacer.pause.interval_s > 0.02)
 
     def release(self, *names: str) -> None:
@@ -80,6 +86,22 @@ async def test_a_line_behind_a_lock_does_not_delay_a_job_that_waits_for_a_time(m
         await program.started("second")
         await program.started("timed")
         program.release("second", "third", "early", "timed")
+
+
+@pytest.mark.sql
+async def test_a_claim_that_only_parks_jobs_does_not_hide_a_delayed_job(make: Make) -> None:  # contract: K4
+    web, program = make(), make()
+    web.store.notify = False
+    program.locked.enqueue("first")
+    async with program.worker():
+        await program.started("first")
+        await program.until_idle()
+        web.locked.enqueue("second")
+        web.plain.using(delay="1s").enqueue("timed")
+        program.fetcher._interval._worked_at = -inf  # no quick polls are left
+        program.fetcher.wake()
+        await program.started("timed")
+        program.release("first", "second", "timed")
 
 
 @pytest.mark.sql

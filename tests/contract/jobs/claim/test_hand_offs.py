@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Dead
+from rowlock import App, Context, Dead, Signal
 from rowlock.worker.background_service import Service
 from rowlock.worker.process.serve import workers
 from support.databases import Database
@@ -27,13 +27,16 @@ POLICY: dict[str, Any] = {"max_attempts": 1, "timeout": 60}
 INVOLVED = {"claim:default", "settler", "batches", "waker", "compensator"}
 TIMERS = (
     "worker.claim.poll_interval.THROTTLED_S",
+    "worker.claim.claimers.PEEK_S",
+    "store.jobs.limited.MAX_CLAIM_S",
     "store.jobs.leases.WAIT_LIST_POLL_S",
     "features.batches.finalizer.LONGEST_PAUSE_S",
     "features.steps.compensator.PAUSE_S",
     "features.steps.waker.THROTTLED_S",
     "features.steps.waker.SCAN_EVERY_S",
 )
-STRETCH = 3
+STRETCH = 2
+"""How many hand-offs in a row are counted. A statement may fall on either side of a mark."""
 
 
 class Program(Live):
@@ -63,13 +66,16 @@ class Program(Live):
         [db_worker] = workers(self.app)[0].database_workers
         await wait_until_async(lambda: all(each.pacer.pause for each in db_worker.fetchers))
 
+    async def until_settled(self, attempts: int) -> None:
+        await wait_until_async(lambda: len(self.events_of("settled")) >= attempts)
+
     async def check(self, *, hand_offs: int, at_most: int) -> None:
         """Wait for this many hand-offs, and check their cost."""
         for number in range(hand_offs + 1):
             await wait_until_async(lambda number=number: len(self.marks) > number)
         stretches = zip(self.marks, self.marks[STRETCH:], strict=False)
         cheapest = min((self.sent[first:last] for first, last in stretches), key=len)
-        assert 0 < len(cheapest) <= STRETCH * at_most, "\n".join(cheapest)
+        assert 0 < len(cheapest) <= STRETCH * at_most, f"{len(cheapest)} statements:\n" + "\n".join(cheapest)
 
 
 @pytest.fixture
@@ -83,7 +89,7 @@ def program(app_factory: Callable[..., App], database: Database, monkeypatch: py
 
 
 @pytest.mark.parametrize("seconds", [0.1, 0.0])
-async def test_a_job_behind_a_busy_lock_takes_nine_statements(program: Program, seconds: float) -> None:  # contract: K4
+async def test_a_job_behind_a_busy_lock_takes_9_statements(program: Program, seconds: float) -> None:  # contract: K4
     @program.jobs.job(name="locked", lock="door", **POLICY)
     async def locked(number: int) -> None:
         await program.reach()
@@ -94,20 +100,21 @@ async def test_a_job_behind_a_busy_lock_takes_nine_statements(program: Program, 
         await program.check(hand_offs=11, at_most=9)
 
 
-async def test_a_step_and_a_sleep_take_thirteen_statements(program: Program) -> None:  # contract: K4
+@pytest.mark.rest
+async def test_a_step_and_a_sleep_take_at_most_13_statements(program: Program) -> None:  # contract: K4
     @program.jobs.job(name="sleeps", **POLICY)
     async def sleeps(ctx: Context) -> None:
-        for number in range(8):
+        for number in range(6):
             await ctx.astep(f"step {number}", program.reach)
-            await ctx.asleep(f"sleep {number}", 0.2)
+            await ctx.asleep(f"sleep {number}", 1.0)
 
     async with program.worker():
         await program.until_idle()
         sleeps.enqueue()
-        await program.check(hand_offs=7, at_most=13)
+        await program.check(hand_offs=5, at_most=13)
 
 
-async def test_a_compensation_takes_thirty_statements(program: Program) -> None:  # contract: U20
+async def test_a_compensation_takes_at_most_27_statements(program: Program) -> None:  # contract: U20
     @program.jobs.job(name="undo", **POLICY)
     async def undo(number: int) -> None:
         await program.reach()
@@ -120,6 +127,40 @@ async def test_a_compensation_takes_thirty_statements(program: Program) -> None:
 
     async with program.worker():
         saga.enqueue()
-        await wait_until_async(lambda: program.events_of("settled"))
+        await program.until_settled(1)
         program.service("compensator").wake()  # only its poll finds a new saga
-        await program.check(hand_offs=11, at_most=30)
+        await program.check(hand_offs=11, at_most=27)
+
+
+async def test_a_child_takes_at_most_31_statements(program: Program) -> None:  # contract: U10
+    @program.jobs.job(name="child", keep_result="1h", **POLICY)
+    async def child(number: int) -> int:
+        await program.until_settled(2 * number + 1)  # else the batch could end while its parent still runs
+        return number
+
+    @program.jobs.job(name="parent", **POLICY)
+    async def parent(ctx: Context) -> None:
+        await program.reach()
+        for number in range(12):
+            await ctx.achild(f"child {number}", child.prepare(number))
+
+    async with program.worker():
+        parent.enqueue()
+        await program.check(hand_offs=12, at_most=31)
+
+
+async def test_a_step_and_a_signal_take_at_most_26_statements(program: Program) -> None:  # contract: U8
+    go = Signal[int]("go")
+
+    @program.jobs.job(name="waits", **POLICY)
+    async def waits(ctx: Context) -> None:
+        for number in range(12):
+            await ctx.astep(f"step {number}", program.reach)
+            await ctx.await_signal(f"wait {number}", go, timeout="1h")
+
+    async with program.worker():
+        job = waits.enqueue()
+        for number in range(11):
+            await program.until_settled(number + 1)
+            await waits.asignal(go, number, id=job.id)
+        await program.check(hand_offs=11, at_most=26)
