@@ -27,6 +27,7 @@ POLICY: dict[str, Any] = {"max_attempts": 1, "timeout": 60}
 INVOLVED = {"claim:default", "settler", "batches", "waker", "compensator"}
 TIMERS = (
     "worker.claim.poll_interval.THROTTLED_S",
+    "worker.claim.poll_interval.OVERDUE_POLL_S",
     "worker.claim.claimers.PEEK_S",
     "store.jobs.limited.MAX_CLAIM_S",
     "store.jobs.leases.WAIT_LIST_POLL_S",
