@@ -50,7 +50,7 @@ def test_a_worker_leaves_it_alone(table: JobTable) -> None:  # contract: S1
     assert (table.claim(10), table.peek().due) == ([], False)
     [unknown] = table.add()
     assert [each.id for each in table.db.run(block_unknown, (), 0)] == [unknown]
-    table.db.run(make_due, dict.fromkeys(ids, "default"))
+    table.db.run(make_due, table.rows(ids))
     assert table.rows(ids) == before
 
 

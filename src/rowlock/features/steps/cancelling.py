@@ -18,7 +18,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs import transitions
 from rowlock.store.jobs.sagas import IS_CLOSED
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.sql_text import as_str, uncached
+from rowlock.store.sql_text import uncached
 
 
 class Parent(NamedTuple):
@@ -73,7 +73,7 @@ def cancel_children(conn: Connection, db: Database, parent: Parent, after: int) 
         if (following := _cancel_page(conn, db, parent, after).after) is not None:
             return CancelledPage(following, is_done=False)
         conn.execute(_WAIT_AGAIN, {"id": parent.id, "batch": parent.batch})
-        make_due(conn, db, {row.id: as_str(row.queue) for row in locked})  # for its replay
+        make_due(conn, db, locked)  # for its replay
     return CancelledPage(None, is_done=True)
 
 
