@@ -1,0 +1,111 @@
+"""Processes for a program with heavy imports: Rowlock's with and without `--preload`, and Celery's prefork.
+
+The program imports pandas and scikit-learn if they are installed, and else Django, Flask and SQLAlchemy's ORM. It also
+holds a million strings. Each worker has four slots.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from bench.everyday.libraries import EVENT, PROGRAMS
+from bench.everyday.scenarios import TIMEOUT_S, Worker
+from bench.places import place
+from rowlock import App
+from rowlock.worker.handler_processes.guard import kill_tree
+
+SLOTS = 4
+PROGRAM = "heavy_program"
+COMMANDS = {
+    "preload": f"rowlock run {PROGRAM}:app --preload",
+    "no-preload": f"rowlock run {PROGRAM}:app",
+    "celery": f"celery -A {PROGRAM}:app worker -c {SLOTS} --without-mingle --without-gossip --loglevel INFO",
+}
+SCIENCE = ("pandas", "sklearn.ensemble")
+WEB = ("django.contrib.admin", "django.test", "flask", "sqlalchemy.orm")
+IMPORTS = SCIENCE if all(importlib.util.find_spec(name.partition(".")[0]) for name in SCIENCE) else WEB
+SOURCE = """
+import {imports}
+from bench.preload import declare
+
+words = [f"word {{number}}" for number in range(1_000_000)]
+app, _ = declare({contender!r}, {url!r}, {events!r})
+"""
+
+
+def declare(contender: str, url: str, events: str) -> tuple[Any, Callable[[float], object]]:
+    """Return the application, and the function that enqueues its job. That job keeps its process busy."""
+
+    def work(sent: float) -> None:
+        with Path(events).open("ab") as file:
+            file.write(EVENT.pack(sent, time.time(), 0))
+        time.sleep(TIMEOUT_S)
+
+    if contender == "celery":
+        program = PROGRAMS["celery"](url, SLOTS, [work])
+        return program.app, program.enqueuers[0]
+    app = App(url, settings={"runtime": {"mode": "worker"}, "job": {"workers": SLOTS}})
+    return app, app.job(name="work", max_attempts=1, timeout=2 * TIMEOUT_S, executor="process")(work).enqueue
+
+
+def measure(contender: str, database: str) -> dict[str, float]:
+    """Return `first_job_ms` and `mib`, the PSS of all of the worker's processes while four jobs run.
+
+    A job's time begins at its claim, so that it has no wait for a poll. Celery has no claim, so its time begins at the
+    send. It forks when the worker starts.
+    """
+    with place(database, "_preload") as here, tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        events = str(folder / "events")
+        source = SOURCE.format(imports=", ".join(IMPORTS), contender=contender, url=here.url, events=events)
+        (folder / f"{PROGRAM}.py").write_text(source)
+        app, enqueue = declare(contender, here.url, events)
+        if isinstance(app, App):
+            app.migrate()
+        with closing(app), _ready_worker(contender, folder) as worker:
+            enqueue(time.time())
+            worker.wait_for(1)
+            began, started, _ = EVENT.unpack(worker.events.read_bytes())
+            if isinstance(app, App):
+                [job] = app.jobs.list().items
+                began = app.jobs.get(job.id).claimed_at.timestamp()
+            for _ in range(SLOTS - 1):
+                enqueue(time.time())
+            worker.wait_for(SLOTS)
+            return {"first_job_ms": 1000 * (started - began), "mib": worker.proportional_mib()}
+
+
+@contextmanager
+def _ready_worker(contender: str, folder: Path) -> Generator[Worker]:
+    events = folder / "events"
+    events.touch()
+    log = folder / "log"
+    path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
+    with log.open("w") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-m", *COMMANDS[contender].split()],
+            env=os.environ | {"PYTHONPATH": path},
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    try:
+        deadline = time.monotonic() + TIMEOUT_S
+        while " ready" not in log.read_text():
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise SystemExit(f"the worker didn't start:\n{log.read_text()[-2000:]}")
+            time.sleep(0.1)
+        time.sleep(1)  # the worker's services begin with their first run
+        yield Worker(process, events, log)
+    finally:
+        kill_tree(process.pid)
+        process.wait()
