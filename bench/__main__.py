@@ -15,7 +15,7 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import django_backends, idle_tenants, notify, pages, steps, tenants
+from bench import django_backends, idle_tenants, notify, pages, preload, steps, tenants
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.overload import report as overload
@@ -321,6 +321,16 @@ def _celery_memory(here: Place, options: argparse.Namespace, results: Results) -
         results.add(here.kind, "celery-memory", {}, {"mib": mib, "base": base, "ratio": mib / base}, text)
 
 
+def _preload(here: Place, options: argparse.Namespace, results: Results) -> None:
+    on_redis = _contenders([], [name for name in options.library or PEERS if name == "celery"])
+    for contender, kind in [("preload", here.kind), ("no-preload", here.kind), *on_redis]:
+        if sys.platform == "linux" and not results.has(here.kind, "preload", of := {"contender": contender}):
+            runs = [preload.measure(contender, kind) for _ in range(options.rounds)]
+            row = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
+            text = f"{contender:<11}first job {row['first_job_ms']:>6,.0f} ms   {row['mib']:>5,.0f} MiB (PSS)"
+            results.add(here.kind, "preload", of, {**row, "runs": runs, "imports": preload.IMPORTS}, text)
+
+
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "memory": _memory,
     "notify": _notify,
@@ -332,6 +342,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "django": _django,
     "celery": _celery,
     "celery-memory": _celery_memory,
+    "preload": _preload,
 }
 
 
