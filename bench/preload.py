@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
+import runpy
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
 
-from bench.everyday.libraries import EVENT, PROGRAMS
+from bench.everyday.libraries import EVENT
 from bench.everyday.scenarios import TIMEOUT_S, Worker
 from bench.places import place
 from rowlock import App
@@ -34,27 +35,25 @@ SCIENCE = ("pandas", "sklearn.ensemble")
 WEB = ("django.contrib.admin", "django.test", "flask", "sqlalchemy.orm")
 IMPORTS = SCIENCE if all(importlib.util.find_spec(name.partition(".")[0]) for name in SCIENCE) else WEB
 SOURCE = """
-import {imports}
-from bench.preload import declare
+import time
+from bench.everyday.libraries import EVENT, PROGRAMS
 
-words = [f"word {{number}}" for number in range(1_000_000)]
-app, _ = declare({contender!r}, {url!r}, {events!r})
+if __name__ != "enqueuer":
+    import {imports}
+    words = [f"word {{number}}" for number in range(1_000_000)]
+
+def work(sent: float) -> None:
+    with open({events!r}, "ab") as file:
+        file.write(EVENT.pack(sent, time.time(), 0))
+    time.sleep(300)
+
+if {contender!r} == "celery":
+    app, [enqueue], *_ = PROGRAMS["celery"]({url!r}, {slots}, [work])
+else:
+    app = PROGRAMS["rowlock"]({url!r}, {slots}, []).app
+    enqueue = app.job(name="work", max_attempts=1, timeout=600, executor="process")(work).enqueue
 """
-
-
-def declare(contender: str, url: str, events: str) -> tuple[Any, Callable[[float], object]]:
-    """Return the application, and the function that enqueues its job. That job keeps its process busy."""
-
-    def work(sent: float) -> None:
-        with Path(events).open("ab") as file:
-            file.write(EVENT.pack(sent, time.time(), 0))
-        time.sleep(TIMEOUT_S)
-
-    if contender == "celery":
-        program = PROGRAMS["celery"](url, SLOTS, [work])
-        return program.app, program.enqueuers[0]
-    app = App(url, settings={"runtime": {"mode": "worker"}, "job": {"workers": SLOTS}})
-    return app, app.job(name="work", max_attempts=1, timeout=2 * TIMEOUT_S, executor="process")(work).enqueue
+"""The program. It is text, so that Celery's worker doesn't import Rowlock with this module."""
 
 
 def measure(contender: str, database: str) -> dict[str, float]:
@@ -65,10 +64,19 @@ def measure(contender: str, database: str) -> dict[str, float]:
     """
     with place(database, "_preload") as here, tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        events = str(folder / "events")
-        source = SOURCE.format(imports=", ".join(IMPORTS), contender=contender, url=here.url, events=events)
-        (folder / f"{PROGRAM}.py").write_text(source)
-        app, enqueue = declare(contender, here.url, events)
+        file = folder / f"{PROGRAM}.py"
+        file.write_text(
+            SOURCE.format(
+                imports=", ".join(IMPORTS),
+                contender=contender,
+                url=here.url,
+                slots=SLOTS,
+                events=str(folder / "events"),
+            )
+        )
+        program = runpy.run_path(str(file), run_name="enqueuer")
+        app = program["app"]
+        enqueue = program["enqueue"]
         if isinstance(app, App):
             app.migrate()
         with closing(app), _ready_worker(contender, folder) as worker:
@@ -100,7 +108,7 @@ def _ready_worker(contender: str, folder: Path) -> Generator[Worker]:
         )
     try:
         deadline = time.monotonic() + TIMEOUT_S
-        while " ready" not in log.read_text():
+        while not re.search(r"\bready[:.]", log.read_text()):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"the worker didn't start:\n{log.read_text()[-2000:]}")
             time.sleep(0.1)

@@ -18,7 +18,10 @@ from support.kill import is_gone, only_in_workers
 from support.story import Table
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="--preload needs Linux")
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="--preload needs Linux"),
+    pytest.mark.usefixtures("database"),
+]
 on_sqlite = pytest.mark.databases("sqlite", reason="the subject is the processes")
 JOB = {"workers": 2, "poll_ms": 50, "retry_base_ms": 1, "retry_max_ms": 1, "errors": "full"}
 
@@ -285,7 +288,7 @@ class Noting(HttpTransport):
         if event := envelope.get_event():
             note("sent " + event["message"])
 
-sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Noting, traces_sample_rate=1.0)
+sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Noting, auto_enabling_integrations=False)
 sentry_sdk.capture_message("import")
 sentry_sdk.flush(60)
 assert threading.active_count() > 1
@@ -321,7 +324,7 @@ os.register_at_fork(after_in_child=start)
 @pytest.mark.parametrize(
     ("at_import", "work"),
     [
-        (SENTRY, "sentry_sdk.capture_message('job')"),
+        (SENTRY, "sentry_sdk.capture_message('job'); sentry_sdk.flush(60)"),
         (OPENTELEMETRY, "provider.get_tracer('shop').start_span('job').end()"),
         (RESTARTED, "letters.put('job'); time.sleep(0.1)"),
     ],

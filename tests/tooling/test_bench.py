@@ -80,6 +80,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         ),
         ("memory", {"jobs": 5000}),
         ("steps", {"library": "rowlock"}),
+        *(("preload", {"contender": name}) for name in ("preload", "no-preload")),
     ]
 
     (tmp_path / "assets").mkdir()
@@ -155,7 +156,7 @@ def test_each_database_gets_its_measurements(tmp_path: Path, kind: str) -> None:
         pytest.skip(done.stderr)
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
-    parts = {"everyday", "memory", "steps", "pages"}
+    parts = {"everyday", "memory", "steps", "pages", "preload"}
     parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
     parts |= set() if kind == "sqlite" else {"idle-tenants"}
     assert {row["part"] for row in found} == parts

@@ -86,9 +86,9 @@ class Template:
             )
         if threads := threads + fork_safety.native_threads():
             raise StartRefused(
-                f"With --preload, handler processes would lack the threads that the import has started: "
-                f"{_listed(threads)}. Start them at their first use, or again in os.register_at_fork(after_in_child=…), "
-                "or leave the option out."
+                "With --preload, handler processes would lack the threads that the import has started: "
+                f"{_listed(threads)}. Start them at their first use, or again in "
+                "os.register_at_fork(after_in_child=…), or leave the option out."
             )
 
     def fork(self) -> tuple[ForkedProcess, socket.socket] | None:
