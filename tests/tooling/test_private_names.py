@@ -61,6 +61,8 @@ PRIVATE = {
     "uvicorn.protocols.http.h11_impl:RequestResponseCycle": "more_body response_started",
     # Python
     "atexit": "_run_exitfuncs",
+    "threading:Thread": "_target",
+    "weakref:finalize": "_registry",
     "importlib._bootstrap:_load_unlocked": "_initializing",
     "sys": "_current_frames _getframe",
 }

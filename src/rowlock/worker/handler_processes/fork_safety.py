@@ -22,10 +22,10 @@ from sqlalchemy import Engine, QueuePool
 from rowlock.model.helpers.lazy_objects import has_type
 
 SQLITE_HEADER = b"SQLite format 3\0"
-RESTARTS_ON_DEMAND = "sentry_sdk."
-"""Sentry's SDK starts its threads again when a fork first needs them."""
+HARMLESS_THREADS = ("sentry_sdk.", "tqdm.")
+"""Sentry's SDK starts its threads again when a fork needs them. That of tqdm only redraws a slow progress bar."""
 ALLOCATOR_THREAD = "jemalloc_bg_thd"
-"""Importing PyArrow or Polars starts this thread. Their memory allocator works without it in a fork."""
+"""Importing PyArrow starts this thread, and pandas imports that. Its memory allocator works without it in a fork."""
 PF_EXITING = 0x4
 """The kernel's flag for a thread that has ended, but is still listed."""
 
@@ -61,7 +61,7 @@ def lost_threads(before_fork: Iterable[threading.Thread]) -> list[str]:
     return [
         each.name
         for each in before_fork
-        if (code := _code_of(each)) not in restarted and not code.startswith(RESTARTS_ON_DEMAND)
+        if (code := _code_of(each)) not in restarted and not code.startswith(HARMLESS_THREADS)
     ]
 
 

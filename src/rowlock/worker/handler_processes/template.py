@@ -26,7 +26,7 @@ from typing import Any
 
 from rowlock.errors import StartRefused
 from rowlock.model.messages.log import log
-from rowlock.worker.handler_processes import child, fork_safety
+from rowlock.worker.handler_processes import fork_safety
 from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
 
 REPLY_S = 10.0
@@ -181,6 +181,8 @@ def _run_in_fork(function: Callable[[], None]) -> int:
 
 def _serve(worker: socket.socket, threads: Sequence[threading.Thread]) -> None:
     """Answer the worker until it is gone. `threads` are those that it had at the fork."""
+    from rowlock.worker.handler_processes import child  # the worker doesn't need it
+
     os.setsid()
     child.ignore_shutdown_signals()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the program's handler might reap the processes
@@ -196,7 +198,7 @@ def _serve(worker: socket.socket, threads: Sequence[threading.Thread]) -> None:
             case ["inspect"]:
                 answer = list(fork_safety.open_connections().values()), fork_safety.lost_threads(threads)
             case ["fork"]:
-                answer = _fork_handler_process(descriptors[0]) if descriptors else None
+                answer = _fork_handler_process(child.main, descriptors[0]) if descriptors else None
             case ["reap", pid]:
                 reaped, status = os.waitpid(pid, os.WNOHANG)
                 answer = os.waitstatus_to_exitcode(status) if reaped else "running"
@@ -205,13 +207,13 @@ def _serve(worker: socket.socket, threads: Sequence[threading.Thread]) -> None:
         worker.send(json.dumps(answer).encode())
 
 
-def _fork_handler_process(number: int) -> int | None:
-    """Start a handler process on this socket, and return its PID. Return None if the system refuses."""
+def _fork_handler_process(main: Callable[[int], None], number: int) -> int | None:
+    """Run `main` on this socket in a new process, and return its PID. Return None if the system refuses."""
     connections: set[int] = set()
 
     def handle_jobs() -> None:
         fork_safety.stop_sharing()
-        child.main(number)
+        main(number)
 
     try:
         # A thread that runs here too, such as an exporter of metrics, may have connected since the start.
