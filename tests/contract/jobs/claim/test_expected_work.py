@@ -128,9 +128,9 @@ async def test_short_sleeps_and_retries_do_not_wait_for_a_poll(make: Make, lock:
             await program.until_idle()
             raise failures.pop()
 
-    job = sleeps.enqueue()
     async with program.worker():
-        assert (await program.ended(job)).state == "succeeded"
+        await program.until_idle()  # a job that the worker finds at its start is followed by quick polls
+        assert (await program.ended(sleeps.enqueue())).state == "succeeded"
 
 
 @pytest.mark.sql
