@@ -11,6 +11,7 @@ CHECKSUMS = {
     "initial": "96bb3c049d283e08921ba5ed3f5bc15741f073a1611c13d4ea0d880c6022b7fb",
     "step_checks": "52593afef1c9225cff86b353daebdfdaabcd4d4b666fc8959d783e215539caf2",
     "running_rows": "f4f682a0c6991477b554467a6769de1e8526a36324a39f8e87cbdbff4de581b3",
+    "key_index": "f7ef7155b7f684f09668927db5172380568abf53ea38c91cebc2467e1feef72d",
 }
 """By the format's last migration. Only ever add a line."""
 

@@ -33,8 +33,6 @@ from rowlock.errors import DatabaseUnavailable, HandlerKilled
 
 PAUSE_S = 1.0
 """The pause of a task that couldn't start, for example because the database didn't answer."""
-SEARCH_S = 2.0
-"""How long to search for the retry of a task whose worker has crashed."""
 _NOTE = "Celery's task id: "
 """The prefix of the note on an exception that the tracer has logged."""
 
@@ -160,8 +158,8 @@ class Runner:
         """Return the job's outcome if a crash came after the task's success, or after its retry was stored."""
         if self._has_succeeded(request):
             return Drop()
-        key = key_from(ctx, str(request.id), 1)  # the search begins at the newest jobs
-        is_retried = self._jobs.app.jobs.list(job=ctx.job, key=key, limit=1, timeout=SEARCH_S).items
+        key = key_from(ctx, str(request.id), 1)
+        is_retried = self._jobs.app.jobs.list(job=ctx.job, key=key, limit=1).items
         return Retried(None, (ctx.job, key)) if is_retried else None
 
     def _has_succeeded(self, request: Any) -> bool:

@@ -24,6 +24,11 @@ IS_SAGA = "compensation IN ('outstanding', 'past_point', 'running')"
 """The condition for a saga, and of the partial index `rowlock_job_saga`. A saga is never succeeded or cancelled."""
 HOLDS_KEY = f"(state IN ('pending', 'running') OR {IS_SAGA})"
 """The condition for an active job, whose key no other job can have. A dead or blocked saga is one, too."""
+HAS_KEY = "length(key) IS NOT NULL"
+"""The condition of the partial index `rowlock_job_key`. No planner infers it, so a query must repeat it.
+
+With `key IS NOT NULL`, an enqueue could use that index too, and read its key's whole history to find the active job.
+"""
 IS_CANCELLED = "((SELECT k.job_id FROM rowlock_cancel k WHERE k.job_id = t.id) IS NOT NULL)"
 """SQL that is true if the job `t` has a cancel request. It is a primary key lookup.
 

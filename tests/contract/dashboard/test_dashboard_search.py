@@ -102,15 +102,24 @@ def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> 
 @pytest.mark.rest
 @pytest.mark.usefixtures("no_time")
 def test_a_search_says_how_far_it_got(ada: Visitor, table: JobTable) -> None:  # contract: D5
-    old = table.add(key="order:7")
+    old = table.add(key="order:7", lock_name="ann")
     newer = table.add(3, created_at=table.now() - timedelta(hours=5))
-    for path in ("/jobs?search=order", "/jobs?key=order:7"):
+    for path in ("/jobs?search=order", "/jobs?lock=ann"):
         assert f"It searched back to job {newer[0]}, enqueued 5 h ago" in ada.text(path)
         assert re.search(r"Due [01]\+ .* No job matches so far", ada.text(path))
         more = link(ada, path, "Keep searching")
         assert listed(ada, more) == old
         assert "time limit" not in ada.text(more)
     assert link(ada, f"/jobs?search={old[0]}", f"a {old[0]}") == f"/jobs/{old[0]}"
+
+
+@pytest.mark.usefixtures("no_time")
+def test_a_key_is_listed_and_counted_without_a_search(ada: Visitor, table: JobTable) -> None:  # contract: D5
+    old = table.add(key="order:7")
+    table.add(8)
+    assert listed(ada, "/jobs?key=order:7") == old
+    assert "Due 1 Retrying" in ada.text("/jobs?key=order:7")
+    assert "time limit" not in ada.text("/jobs?key=order:7")
 
 
 @pytest.mark.usefixtures("slow_refresh")
@@ -134,8 +143,8 @@ def test_a_filter_finds_jobs_that_a_refresh_has_no_time_for(
 
 @pytest.mark.usefixtures("slow_refresh")
 def test_a_quick_filter_stays_live_until_its_jobs_are_too_old(ada: Visitor, table: JobTable) -> None:  # contract: D5
-    path = "/jobs?key=order:7"
-    [id] = table.add(key="order:7")
+    path = "/jobs?lock=ann"
+    [id] = table.add(lock_name="ann")
     assert "hx-get" in ada.get(path).text
     assert f'id="record-{id}"' in ada.get(path, **REFRESH).text
     table.add(8)
@@ -162,14 +171,16 @@ def test_small_schemas_dont_shorten_the_search_of_a_large_one(
 
     monkeypatch.setattr("rowlock.web.pages.jobs.scan_jobs", timed_scan)
     try:
-        ids = {name: charge.using(schema=name, key="rare").enqueue().id for name in (large, small)}
+        ids = {
+            name: charge.using(schema=name, key="rare", headers={"tag": "vip"}).enqueue().id for name in (large, small)
+        }
         app.enqueue_many([charge.using(schema=large).prepare()] * 8)
         ada = Visitor(app.dashboard(authorize=by_name))
-        page = ada.text("/jobs?key=rare")
+        page = ada.text("/jobs?header=tag%3Dvip")
         assert all(f"{id} default.{name} due rare" in page for name, id in ids.items())
         assert timeouts == [0, 0, 0, 600]
-        assert "Due 2 Retrying" in ada.text("/jobs?key=rare&state=dead")
-        assert ada.get("/jobs?key=rare", **REFRESH).status_code == 204
+        assert "Due 2 Retrying" in ada.text("/jobs?header=tag%3Dvip&state=dead")
+        assert ada.get("/jobs?header=tag%3Dvip", **REFRESH).status_code == 204
     finally:
         with engine.begin() as conn:
             for name in names:

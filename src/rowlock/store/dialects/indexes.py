@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 @dataclass(frozen=True, slots=True)
 class IndexHints:
-    """Index hints for searches of the job table by state or id, and whether it has partial indexes."""
+    """Index hints for searches of the job table by state, id or key, and whether it has partial indexes."""
 
     by_state: Mapping[str, str] = field(default_factory=dict[str, str])
     by_id: str = ""
+    by_key: str = ""
     partial: bool = True
     """Whether the database supports partial indexes."""
     repeats: bool = False
