@@ -242,18 +242,19 @@ def with_new_key(call: Call) -> Call:
     return replace(call, _request=replace(call._request, has_new_key=True))
 
 
-def unfinished_jobs(app: App, task_id: str, *, database: str | None = None) -> list[JobRecord]:
-    """Return the pending and running jobs of a task, by an index.
+def unfinished_jobs(app: App, task_id: str, *more_ids: str, database: str | None = None) -> list[JobRecord]:
+    """Return the pending and running jobs of one or more tasks, by an index.
 
     Args:
         app: The application.
         task_id: The part of their keys before the last colon.
+        *more_ids: The ids of further tasks.
         database: As for `app.jobs.get`.
 
     Returns:
         The jobs, newest first.
     """
-    return app.jobs._database(database).run(unfinished_under_key, task_id)  # noqa: SLF001
+    return app.jobs._database(database).run(unfinished_under_key, task_id, *more_ids)  # noqa: SLF001
 
 
 def has_unfinished(app: App, job: str, keys: list[str]) -> bool:

@@ -72,7 +72,7 @@ def look(db: Store) -> None:
     matches = cheaply(db, lambda conn: scan.count_matches(conn, db, dead, 0))
     assert (matches[State.DEAD], matches[State.SUCCEEDED]) == ((1, True), (0, True))
     assert cheaply(db, lambda conn: db.dialect.enqueue.find_active(conn, ["a"], ["ancient"])) == []
-    assert cheaply(db, lambda conn: db.dialect.enqueue.find_between(conn, "ancient", "ancient\x01")) == []
+    assert cheaply(db, lambda conn: db.dialect.enqueue.find_between(conn, ("ancient", "ancient\x01"))) == []
 
 
 @pytest.mark.rest

@@ -20,3 +20,9 @@ def test_the_jobs_of_a_task_are_found_by_an_index(app_factory, engine: sa.Engine
         read = measure(conn, lambda: unfinished_under_key(conn, app.databases["default"], "77"))
     assert sorted((each.job, each.key) for each in read.answer) == [("a", "77:2"), ("b", "77:1")]
     assert read.rows < 50
+    ids = [str(number) for number in range(1_000, 1_150)]
+    with engine.connect() as conn:
+        read = measure(conn, lambda: unfinished_under_key(conn, app.databases["default"], *ids[:10]))
+        many = unfinished_under_key(conn, app.databases["default"], *ids)
+    assert (len(read.answer), read.rows < 100) == (10, True), read.plans
+    assert sorted(each.key for each in many) == [f"{id}:1" for id in ids]

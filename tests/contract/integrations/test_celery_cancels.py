@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from uuid import uuid4
 
 import pytest
 from celery import chord, signals
 from celery.exceptions import ChordError, TaskRevokedError
+from sqlalchemy.orm import Session
 
 from rowlock.adapters import NOTES_QUEUE
-from rowlock.celery.revocations import ANNOUNCE
+from rowlock.celery.revocations import ANNOUNCE, BATCH_SIZE, REMEMBER
 from rowlock.store import schema
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
+from support.statements import all_statements
 from support.waiting import BOUND, wait_until
 
 # ruff: noqa: F811
@@ -164,3 +168,90 @@ def test_a_drain_revokes_a_cancelled_task(shop: Shop):
         shop.app.jobs.cancel(job="idle")
         kit.drain()
         assert result.state == "REVOKED"
+
+
+def tasks_of(shop: Shop, job: str, state: str) -> set[str]:
+    return {(each.key or "").split(":")[0] for each in shop.jobs(job=job, state=state)}
+
+
+@pytest.mark.sql
+def test_a_batch_of_ids_takes_as_many_statements_as_two(shop: Shop, database):
+    # contract: Y4
+    task = shop.task()(idle)
+    # Descending, because an enqueue of keys that happen to be sorted saves a statement.
+    sent = sorted((task.apply_async(countdown=3_600).id for _ in range(4 + BATCH_SIZE // 2)), reverse=True)
+
+    def revoke(ids: list[str]) -> int:
+        with all_statements(database) as statements:
+            shop.celery.control.revoke([*ids, *(f"unsent-{each}" for each in ids)])
+        return len(statements)
+
+    revoke(sent[:2])  # the first call also stores the notes' signatures
+    assert revoke(sent[4:]) == revoke(sent[2:4])
+
+
+@pytest.mark.sql
+@pytest.mark.rest
+def test_a_long_list_revokes_each_of_its_tasks_once(shop: Shop, engine, revoked):
+    # contract: Y4
+    task = shop.task()(idle)
+    spared, *results = (task.apply_async(countdown=3_600) for _ in range(BATCH_SIZE + 4))
+    ids = [each.id for each in results]
+    unsent = str(uuid4())
+    jobs = {each.id for each in shop.jobs()[1:]}
+    shop.celery.control.revoke([ids[-1], unsent, *ids, unsent, ids[0]])
+    assert {each.state for each in (*results, shop.celery.AsyncResult(unsent))} == {"REVOKED"}
+    assert (spared.state, tasks_of(shop, "idle", "pending")) == ("PENDING", {spared.id})
+    assert tasks_of(shop, REMEMBER, "pending") == {unsent}
+    with engine.connect() as conn:
+        details = [json.loads(row.detail) for row in conn.execute(schema.audit.select())]
+    assert {int(id) for each in details for id in each["ids"].split()} == jobs
+    with shop.worker():
+        settle(shop, engine)
+    assert sorted(revoked) == sorted(ids)
+
+
+@on_sqlite
+@pytest.mark.parametrize("terminate", [False, True])
+def test_a_list_stops_its_running_task_only_with_terminate(shop: Shop, engine, terminate):
+    # contract: Y4
+    started, release = threading.Event(), threading.Event()
+
+    @shop.task()
+    def hold():
+        started.set()
+        release.wait(BOUND)
+
+    with shop.worker():
+        running, waiting = hold.delay(), hold.apply_async(countdown=3_600)
+        assert started.wait(BOUND)
+        first, second = shop.jobs(job="hold")
+        shop.celery.control.revoke([running.id, waiting.id], terminate=terminate, signal="KILL")
+        notes = {each.key: json.loads(shop.app.jobs.payload(each.id)) for each in shop.jobs(job=ANNOUNCE)}
+        with engine.connect() as conn:
+            requests = [row.job_id for row in conn.execute(schema.cancel.select())]
+        release.set()
+    assert notes.pop(str(second.id)) == {"job": second.id}
+    assert list(notes.values()) == [{"job": first.id, "signal": "KILL"}] * terminate
+    assert requests == [first.id] * terminate
+    assert (waiting.state, shop.app.jobs.get(second.id).state) == ("REVOKED", "cancelled")
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_list_is_revoked_with_the_callers_transaction(shop: Shop, engine, commits):
+    # contract: Y4 E2
+    task = shop.task()(idle)
+    with Session(engine) as session, shop.app.bind(session):
+        rolled_back = task.delay()
+    committed = [task.delay(), task.delay()]
+    unsent = str(uuid4())
+    with Session(engine) as session, shop.app.bind(session):
+        results = [committed[0], task.delay(), rolled_back, shop.celery.AsyncResult(unsent), committed[1]]
+        shop.celery.control.revoke([each.id for each in results])
+        assert {each.state for each in results} == {"PENDING"}
+        if commits:
+            session.commit()
+    assert [job.state for job in shop.jobs(job="idle")] == (["cancelled"] * 3 if commits else ["pending"] * 2)
+    assert len(shop.jobs(job=ANNOUNCE)) == (3 if commits else 0)
+    assert {each.key for each in shop.jobs(job=REMEMBER)} == ({rolled_back.id, unsent} if commits else set())
