@@ -31,6 +31,7 @@ from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker
+from support.statements import all_statements
 
 pytestmark = [pytest.mark.sql, pytest.mark.rest]
 
@@ -45,6 +46,21 @@ def post() -> None:
 @pytest.fixture
 def app(app_factory: Callable[..., App], bystanders: None) -> App:
     return app_factory(jobs)
+
+
+def test_a_cancel_takes_one_transaction_and_few_statements(app: App, database: Database) -> None:  # contract: O4
+    *_, job = (post.using(key=key).enqueue() for key in "abc")
+    app.jobs.cancel(job="post", key="a")  # the first call checks the tables
+    with all_statements(database) as by_key:
+        assert app.jobs.cancel(job="post", key="b").count == 1
+    with all_statements(database) as by_id:
+        assert app.jobs.cancel(job.id) is State.CANCELLED
+    with all_statements(database) as in_vain:
+        assert app.jobs.cancel(job="post", key="unknown").count == 0
+    assert [sent.count("COMMIT") for sent in (by_key, by_id, in_vain)] == [1, 1, 0]
+    assert len(by_key) <= 13, by_key
+    assert len(by_id) <= 10, by_id
+    assert len(in_vain) == 1, in_vain
 
 
 def test_cancel_takes_one_job_or_many(app: App, table: JobTable) -> None:  # contract: O4
