@@ -12,7 +12,8 @@ from bench.features.stored import add_waiting_jobs
 from rowlock import App
 
 IDLE_S = 1
-START_S = 0.5
+SLOW_DOWN_S = 1
+"""The time for the polls to slow down after the last job."""
 
 
 @row(10)
@@ -53,11 +54,11 @@ def _idle(run: Run, prepare: Callable[[App, int], None]) -> None:
     run.app.migrate()
     for size in run.sizes[1:]:
         app = run.new_app()
-        job = app.job(name="finish")(finish)
+        app.job(name="finish")(finish)
         prepare(app, size)
         with app.worker_thread():
-            job.enqueue(0)
-            run.wait(1)
-            time.sleep(START_S)
+            started = app.enqueue_many([job.prepare(0) for job in app.declared_jobs.values()])
+            run.wait(len(started))  # so every queue has finished its start
+            time.sleep(SLOW_DOWN_S)
             with run.measure(IDLE_S):
                 time.sleep(IDLE_S)

@@ -93,7 +93,7 @@ def short(run: Run) -> None:
     run.backlog(run.job(workflow))
 
 
-@row(5)
+@row(3)
 def signal(run: Run) -> None:
     """An item is a signal that wakes a waiting workflow, which then ends. They are sent one at a time."""
 
