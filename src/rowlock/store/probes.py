@@ -1,22 +1,23 @@
-"""Ask in one statement when each of several queues and services next has work, in one schema or in many."""
+"""Ask in one statement when each of several queues and services next has work, in one schema or in many.
+
+The statement has a column for each query, and a row for each queue. So the server prepares a queue's queries once,
+however many queues there are. With a copy for each queue, that took far longer than reading the indexes.
+"""
 
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from sqlalchemy import TextClause, text
+from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.store.driver.fast_path import fetch
 from rowlock.store.qualify import qualified
 from rowlock.store.sql_context import SqlContext
 
-_PARAMETER = re.compile(r":(?!rl_now\b)(\w+)")
 _text = lru_cache(maxsize=256)(text)
 
 
@@ -28,43 +29,55 @@ class Probe(NamedTuple):
     """
 
     queries: Sequence[str]
-    params: Mapping[str, object] = MappingProxyType({})
+    queue: str | None = None
+    """The queue that `:queue` stands for in the queries."""
 
 
 def seconds_until_work(conn: Connection, db: SqlContext, probes: Sequence[Probe]) -> list[float]:
     """Return the seconds until the earliest time of each probe, or infinity if it has none."""
-    statement = _statement(db.dialect.scan_now(db), tuple(tuple(probe.queries) for probe in probes))
-    return _seconds(db, probes, fetch(conn, statement, _params(db, probes))[0])
+    poll = _Poll(db, probes)
+    return poll.seconds(fetch(conn, _text(poll.statement), poll.params))
 
 
 def seconds_until_work_in(
     conn: Connection, db: SqlContext, schemas: Sequence[SqlContext], probes: Sequence[Probe]
 ) -> list[list[float]]:
     """Return `seconds_until_work` for each of these schemas, which share the connections of `db`."""
-    one = _statement(db.dialect.scan_now(db), tuple(tuple(probe.queries) for probe in probes))
+    poll = _Poll(db, probes)
     # Citus sends each CTE to its node as a whole. It would take a subquery apart, and refuse the recursive ones.
-    parts = ",\n".join(f"schema{n} AS ({qualified(each, one.text)})" for n, each in enumerate(schemas))
-    rows = " UNION ALL ".join(f"SELECT {n} AS n, schema{n}.* FROM schema{n}" for n in range(len(schemas)))
-    results = fetch(conn, _text(f"WITH {parts}\n{rows}"), _params(db, probes))
-    return [_seconds(db, probes, row[1:]) for row in sorted(results)]
+    parts = ",\n".join(f"schema{n} AS ({qualified(each, poll.statement)})" for n, each in enumerate(schemas))
+    union = " UNION ALL ".join(f"SELECT schema{n}.*, {n} AS schema_number FROM schema{n}" for n in range(len(schemas)))
+    by_schema: list[list[Any]] = [[] for _ in schemas]
+    for row in fetch(conn, _text(f"WITH {parts}\n{union}"), poll.params):
+        by_schema[row.schema_number].append(row)
+    return [poll.seconds(rows) for rows in by_schema]
 
 
-def _params(db: SqlContext, probes: Sequence[Probe]) -> dict[str, object]:
-    params = {f"{name}_{n}": value for n, probe in enumerate(probes) for name, value in probe.params.items()}
-    return params | db.now_params()
+class _Poll:
+    """The statement for some probes, and the meaning of its result."""
 
+    def __init__(self, db: SqlContext, probes: Sequence[Probe]) -> None:
+        self._db = db
+        self._probes = probes
+        queries = dict.fromkeys(query for probe in probes for query in probe.queries)
+        self._columns = {query: f"probe{n}" for n, query in enumerate(queries)}
+        self._queues = [probe.queue for probe in probes if probe.queue is not None] or [""]  # at least one row
+        queue_rows, params = db.dialect.numbered_names(self._queues)
+        self.params = params | db.now_params()
+        columns = [f"{db.dialect.scan_now(db)} AS polled_at", "q.number"]
+        columns += [f"({query.strip().replace(':queue', 'q.name')}) AS {name}" for query, name in self._columns.items()]
+        self.statement = f"SELECT {',\n'.join(columns)}\n  FROM ({queue_rows}) AS q"
 
-def _seconds(db: SqlContext, probes: Sequence[Probe], row: Sequence[Any]) -> list[float]:
-    times = map(db.dialect.from_db, row)
-    now = next(times)
-    assert now is not None
-    by_probe = ([next(times) for _ in probe.queries] for probe in probes)
-    return [min(((time - now).total_seconds() for time in each if time), default=math.inf) for each in by_probe]
+    def seconds(self, rows: Sequence[Any]) -> list[float]:
+        """Return the seconds until each probe's earliest time. A probe without a queue has the same in each row."""
+        by_queue = {self._queues[row.number - 1]: row for row in rows}
+        return [self._earliest(each, rows[0] if each.queue is None else by_queue[each.queue]) for each in self._probes]
 
-
-@lru_cache(maxsize=256)
-def _statement(now: str, probes: Sequence[Sequence[str]]) -> TextClause:
-    """Make each query a column. Its parameters get the number of its probe, so that their names are unique."""
-    queries = (_PARAMETER.sub(rf":\1_{n}", query.strip()) for n, probe in enumerate(probes) for query in probe)
-    columns = (f"({query}) AS probe{n}" for n, query in enumerate(queries))
-    return text(",\n".join([f"SELECT {now} AS polled_at", *columns]))
+    def _earliest(self, probe: Probe, row: Any) -> float:
+        from_db = self._db.dialect.from_db
+        times = [time for query in probe.queries if (time := from_db(getattr(row, self._columns[query])))]
+        if not times:
+            return math.inf
+        now = from_db(row.polled_at)
+        assert now is not None
+        return (min(times) - now).total_seconds()
