@@ -70,7 +70,7 @@ class _Poll:
 
     def seconds(self, rows: Sequence[Any]) -> list[float]:
         """Return the seconds until each probe's earliest time. A probe without a queue has the same in each row."""
-        by_queue = {self._queues[row.number - 1]: row for row in rows}
+        by_queue: dict[str, Any] = {self._queues[row.number - 1]: row for row in rows}
         return [self._earliest(each, rows[0] if each.queue is None else by_queue[each.queue]) for each in self._probes]
 
     def _earliest(self, probe: Probe, row: Any) -> float:
