@@ -230,6 +230,28 @@ def test_each_process_reads_an_open_file_from_where_the_import_left_it(kill_kit:
 
 
 @on_sqlite
+def test_a_file_that_appends_keeps_all_lines_and_locks_each_process_out(kill_kit: Any, engine: sa.Engine) -> None:
+    # contract: K11
+    work = "print('job', file=log, flush=True); note(f'locked {try_lock()}')"
+    at_import = """
+import fcntl
+log = open("own.log", "a")
+print("import", file=log, flush=True)
+
+def try_lock():
+    try:
+        fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+"""
+    kit = kill_kit(program(at_import, work), job=JOB)
+    run_in_two_processes(kit, engine)
+    assert sorted(noted(kit, "locked ")) == ["False", "True"]
+    assert (kit.folder / "own.log").read_text().split() == ["import", "job", "job"]
+
+
+@on_sqlite
 def test_a_retiring_process_leaves_a_temporary_directory_to_the_worker(kill_kit: Any, engine: sa.Engine) -> None:
     # contract: K11
     at_import = "folder = tempfile.TemporaryDirectory(dir='.'); atexit.register(note, 'exit')"
@@ -373,6 +395,10 @@ UNSAFE = {
     "connection": (TCP, "has left open: 127.0.0.1:"),
     "sqlite": ("own = sqlite3.connect('own.db'); own.execute('CREATE TABLE a (b)')", "own.db. Close them"),
     "event loop": ("loop = asyncio.new_event_loop()", "an event loop's"),
+    "subprocess": ("helper = subprocess.Popen(['cat'], stdin=-1, stdout=-1)", "left open: a pipe"),
+    "process pool": ("from concurrent.futures import ProcessPoolExecutor\npool = ProcessPoolExecutor()", "a pipe"),
+    "temporary file": ("scratch = tempfile.TemporaryFile()", "open for writing"),
+    "lock file": ("lock = open('own.lock', 'w')", "own.lock. Open them in the job"),
     "log listener": ("logging.handlers.QueueListener(queue.Queue()).start()", "(_monitor). Start them"),
     "thread pool": (
         "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(); pool.submit(int).result()",
@@ -401,6 +427,34 @@ server = socket.create_server(("127.0.0.1", 0))
 syslog, client = socket.socketpair(type=socket.SOCK_DGRAM)
 """
     run_in_two_processes(kill_kit(program(at_import), job=JOB), engine)
+
+
+@on_sqlite
+def test_what_a_shell_passes_on_and_a_copy_of_the_output_are_accepted(kill_kit: Any, engine: sa.Engine) -> None:
+    at_import = """
+lock = open("shell.lock", "w")
+for number in (lock.fileno(), *os.pipe()):
+    os.set_inheritable(number, True)
+output = os.dup(2)
+"""
+    run_in_two_processes(kill_kit(program(at_import), job=JOB), engine)
+
+
+@on_sqlite
+def test_a_pipe_that_each_fork_makes_again_is_accepted(kill_kit: Any, engine: sa.Engine) -> None:  # contract: K11
+    at_import = """
+ends = list(os.pipe())
+
+def make_again():
+    for end in ends:
+        os.close(end)
+    ends[:] = os.pipe()
+
+os.register_at_fork(after_in_child=make_again)
+"""
+    kit = kill_kit(program(at_import, "os.write(ends[1], b'own'); note(f'read {os.read(ends[0], 3)}')"), job=JOB)
+    run_in_two_processes(kit, engine)
+    assert noted(kit, "read ") == ["b'own'", "b'own'"]
 
 
 @on_sqlite

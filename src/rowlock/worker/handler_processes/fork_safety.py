@@ -44,15 +44,42 @@ def open_connections() -> dict[int, str]:
 
     Two processes on one connection get each other's answers, and a fork doesn't inherit SQLite's locks.
     """
-    output = {os.fstat(number).st_ino for number in (1, 2)}  # under systemd, these are sockets
     connections: dict[int, str] = {}
     for number, status in _descriptors():
         with suppress(OSError):  # a socket isn't connected, or a file is only for writing
             if stat.S_ISREG(status.st_mode) and os.pread(number, len(SQLITE_HEADER), 0) == SQLITE_HEADER:
                 connections[number] = str(_path_of(number).readlink())
-            elif stat.S_ISSOCK(status.st_mode) and status.st_ino not in output and (peer := _peer_of(number)):
+            elif stat.S_ISSOCK(status.st_mode) and (peer := _peer_of(number)):
                 connections[number] = peer
     return connections
+
+
+def shared_pipes() -> list[str]:
+    """Describe the pipes that this fork and its parent can both read. Each would take the other's messages.
+
+    A pipe that a library makes again in each fork, as uvloop does, doesn't count.
+    """
+    pipes: list[str] = []
+    for number, status in _descriptors():
+        with suppress(OSError):  # the parent doesn't have this descriptor
+            if stat.S_ISFIFO(status.st_mode) and _is_own(number) and _mode_of(number) & os.O_ACCMODE != os.O_WRONLY:
+                in_parent = Path(f"/proc/{os.getppid()}/fd/{number}").stat()
+                if os.path.samestat(status, in_parent):
+                    pipes.append("a pipe, such as that of a subprocess or a process pool")
+    return pipes
+
+
+def written_files() -> list[str]:
+    """Return the paths of the files that are open for writing, unless they append.
+
+    With one position, processes would move it for each other. With their own, they would overwrite each other.
+    """
+    paths: list[str] = []
+    for number, status in _descriptors():
+        with suppress(OSError):  # a thread has closed the file
+            if stat.S_ISREG(status.st_mode) and _is_own(number) and not _can_reopen(number):
+                paths.append(str(_path_of(number).readlink()))
+    return paths
 
 
 def lost_threads(before_fork: Iterable[threading.Thread]) -> list[str]:
@@ -83,24 +110,27 @@ def native_threads() -> list[str]:
 
 
 def stop_sharing() -> None:
-    """Give this fork its own random numbers and read positions, and leave temporary directories to the worker."""
+    """Give this fork its own random numbers, file positions and file locks. Leave temporary folders to the worker."""
     if numpy_random := sys.modules.get("numpy.random"):  # Python reseeds its own `random` at each fork
         numpy_random.seed()
     for number, status in _descriptors():
         if stat.S_ISREG(status.st_mode):
-            _reopen_if_read_only(number)
+            _reopen(number)
     finalizers: Any = weakref.finalize
     for finalizer in list(finalizers._registry):  # noqa: SLF001 - there is no public list
         finalizer.atexit = False
 
 
 def _descriptors() -> list[tuple[int, os.stat_result]]:
-    """Return the open file descriptors, except for the standard streams."""
+    """Return the open file descriptors, except for the standard streams and copies of the output."""
+    output = [os.fstat(number) for number in (1, 2)]  # under systemd, these are sockets
     descriptors: list[tuple[int, os.stat_result]] = []
     for path in list(Path("/proc/self/fd").iterdir()):
         with suppress(OSError):  # the listing's own descriptor is closed by now
-            if (number := int(path.name)) > 2:
-                descriptors.append((number, os.fstat(number)))
+            number = int(path.name)
+            status = os.fstat(number)
+            if number > 2 and not any(os.path.samestat(status, each) for each in output):
+                descriptors.append((number, status))
     return descriptors
 
 
@@ -128,12 +158,30 @@ def _code_of(thread: threading.Thread) -> str:
     return f"{getattr(code, '__module__', '')}.{getattr(code, '__qualname__', '')}"
 
 
-def _reopen_if_read_only(number: int) -> None:
+def _is_own(number: int) -> bool:
+    """Return whether the program has opened this descriptor. One from its shell, as in `9>lock`, is inheritable."""
+    return not os.get_inheritable(number)
+
+
+def _mode_of(number: int) -> int:
+    """Return the flags that say whether a descriptor reads, writes and appends."""
     import fcntl  # Windows doesn't have it
 
+    return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+
+
+def _can_reopen(number: int) -> bool:
+    mode = _mode_of(number)
+    return mode == os.O_RDONLY or bool(mode & os.O_APPEND)
+
+
+def _reopen(number: int) -> None:
+    """Open a file again if that is safe. Forks of one descriptor share its position, and all hold its `flock`."""
     with suppress(OSError):  # the process has given up its right to open the file
-        flags = fcntl.fcntl(number, fcntl.F_GETFL)
-        if flags & os.O_ACCMODE == os.O_RDONLY:
-            with _path_of(number).open("rb", buffering=0) as own:
-                own.seek(os.lseek(number, 0, os.SEEK_CUR))
-                os.dup2(own.fileno(), number, inheritable=os.get_inheritable(number))
+        if _can_reopen(number):
+            own = os.open(_path_of(number), _mode_of(number))
+            try:
+                os.lseek(own, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
+                os.dup2(own, number, inheritable=os.get_inheritable(number))
+            finally:
+                os.close(own)

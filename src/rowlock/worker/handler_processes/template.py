@@ -74,15 +74,20 @@ class Template:
             self._pid = _run_in_fork(lambda: _serve(theirs, threads))
 
     def refuse_if_unsafe(self) -> None:
-        """Raise `StartRefused` if the template has inherited a connection, or has lost a thread."""
+        """Raise `StartRefused` if the template has inherited a connection or a written file, or has lost a thread."""
         report = self.ask("inspect")
         if report is None:
             raise StartRefused("--preload couldn't fork this program and inspect it in /proc. Leave the option out.")
-        connections, threads = report
+        connections, files, threads = report
         if connections:
             raise StartRefused(
                 f"--preload would share the connections that the import has left open: {_listed(connections)}. Close "
                 "them before the import ends, or open them at their first use, or leave the option out."
+            )
+        if files:
+            raise StartRefused(
+                f"--preload would share the files that the import has left open for writing: {_listed(files)}. Open "
+                'them in the job, or in the mode "a" if they are logs or locks, or leave the option out.'
             )
         if threads := threads + fork_safety.native_threads():
             raise StartRefused(
@@ -196,7 +201,8 @@ def _serve(worker: socket.socket, threads: Sequence[threading.Thread]) -> None:
         answer: object
         match json.loads(request or "[]"):
             case ["inspect"]:
-                answer = list(fork_safety.open_connections().values()), fork_safety.lost_threads(threads)
+                connections = [*fork_safety.open_connections().values(), *fork_safety.shared_pipes()]
+                answer = connections, fork_safety.written_files(), fork_safety.lost_threads(threads)
             case ["fork"]:
                 answer = _fork_handler_process(child.main, descriptors[0]) if descriptors else None
             case ["reap", pid]:
