@@ -66,6 +66,9 @@ def look_up(db: Store, key: str, *, listed: int) -> None:
 def look(db: Store) -> None:
     for key, listed in {"77": 1, "déjà": 1, "unknown": 0, "inconnué": 0, "hourly": 2, "ancient": 2}.items():
         look_up(db, key, listed=listed)
+    for key, state, listed in ("hourly", State.PENDING, 1), ("hourly", State.RUNNING, 0), ("ancient", State.PENDING, 0):
+        active = Filter(state, values={"key": key})
+        assert len(cheaply(db, partial(records.list_, db=db, filter=active)).items) == listed
     dead = Filter(State.DEAD, values={"key": "déjà"})
     assert len(cheaply(db, lambda conn: records.list_(conn, db, dead)).items) == 1
     assert len(cheaply(db, lambda conn: bulk.oldest_page(conn, db, dead, Replay.states, 0, ())[0])) == 1

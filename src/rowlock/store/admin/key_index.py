@@ -25,6 +25,11 @@ def narrow(db: SqlContext, query: Select[Any], key: str) -> Select[Any]:
     return query.where(text(HAS_KEY)) if hints.partial else query
 
 
+def holders(conn: Connection, db: SqlContext, key: str) -> list[int]:
+    """Return the ids of the jobs that hold this key now. Their own index has none of the key's history."""
+    return db.dialect.enqueue.find_between(conn, (key, f"{key}\x01"))  # no key has a NUL, so no other is in the range
+
+
 def newest(conn: Connection, db: SqlContext, key: str, wanted: Sequence[ColumnElement[bool]], limit: int) -> list[int]:
     """Return the ids of the newest `limit` matching jobs with this key."""
     query = narrow(db, select(_id), key).where(*wanted)
