@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from rowlock.adapters import NOTES_QUEUE
 from rowlock.celery.revocations import ANNOUNCE, BATCH_SIZE, REMEMBER
+from rowlock.errors import TransactionMisuse
 from rowlock.store import schema
 from rowlock.testing import TestApp
 from support.celery_shop import Shop, shop  # noqa: F401
@@ -255,3 +256,46 @@ def test_a_list_is_revoked_with_the_callers_transaction(shop: Shop, engine, comm
     assert [job.state for job in shop.jobs(job="idle")] == (["cancelled"] * 3 if commits else ["pending"] * 2)
     assert len(shop.jobs(job=ANNOUNCE)) == (3 if commits else 0)
     assert {each.key for each in shop.jobs(job=REMEMBER)} == ({rolled_back.id, unsent} if commits else set())
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("is_task", [True, False])
+def test_a_rolled_back_task_is_not_confused_with_the_job_that_gets_its_id(shop: Shop, engine, is_task):
+    # contract: Y4 E2
+    task = shop.task()(idle)
+    with Session(engine) as session, shop.app.bind(session):
+        rolled_back = task.delay()
+    with Session(engine) as session, shop.app.bind(session):
+        if is_task:
+            task.delay()  # SQLite reuses the id
+        else:
+            shop.app.declare("plain", max_attempts=1, timeout=5).enqueue()
+        rolled_back.revoke()
+        session.commit()
+    assert [(each.job, each.state) for each in shop.jobs()] == [
+        ("idle" if is_task else "plain", "pending"),
+        (REMEMBER, "pending"),
+    ]
+    with pytest.raises(TransactionMisuse, match="hasn't committed"):
+        rolled_back.get(timeout=1)
+
+
+@on_sqlite
+def test_a_task_is_not_confused_with_a_job_that_a_listener_enqueues(shop: Shop, engine):
+    # contract: Y4 E2
+    task = shop.task()(idle)
+    plain = shop.app.declare("plain", max_attempts=1, timeout=5)
+
+    @shop.app.on("enqueued")
+    def follow(event):
+        if event.job == "idle":
+            plain.enqueue()
+
+    with Session(engine) as session, shop.app.bind(session):
+        task.delay().revoke()
+        session.commit()
+    assert [(each.job, each.state) for each in shop.jobs()] == [
+        ("idle", "cancelled"),
+        ("plain", "pending"),
+        (ANNOUNCE, "pending"),
+    ]
