@@ -262,7 +262,9 @@ def test_a_late_run_takes_no_more_statements_than_an_early_one(shop: Shop) -> No
     with statements(sa.Engine) as sent:
         chat.signal(say, 1, id=chat.enqueue().id)
         shop.t.drain()
-    assert 0 < sent_before[41] - sent_before[40] <= sent_before[11] - sent_before[10]
+    # The cheapest of ten runs decides, because a periodic statement can fall into any of them.
+    early, late = (min(sent_before[n + 1] - sent_before[n] for n in runs) for runs in (range(6, 16), range(31, 41)))
+    assert 0 < late <= early
 
 
 def test_dedupe_holds_for_the_current_and_the_previous_run(shop: Shop) -> None:  # contract: U16
