@@ -223,8 +223,8 @@ def test_a_list_stops_its_running_task_only_with_terminate(shop: Shop, engine, t
         started.set()
         release.wait(BOUND)
 
+    running, waiting = hold.delay(), hold.apply_async(countdown=3_600)
     with shop.worker():
-        running, waiting = hold.delay(), hold.apply_async(countdown=3_600)
         assert started.wait(BOUND)
         first, second = shop.jobs(job="hold")
         shop.celery.control.revoke([running.id, waiting.id], terminate=terminate, signal="KILL")
