@@ -9,7 +9,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import ArgumentError, DatabaseBusy
 from rowlock.features.steps import cancelling, compensating
 from rowlock.features.steps.compensating import Advanced
-from rowlock.features.steps.waking import GIVEN_UP
+from rowlock.features.steps.waking import COMPENSATOR
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
@@ -37,7 +37,7 @@ class Compensator(Service):
 
     def notified(self, queues: Collection[str]) -> None:
         """Check now, if this worker has ended the batch of a parent that has given up."""
-        if GIVEN_UP in queues:
+        if COMPENSATOR in queues:
             self.wake()
 
     async def work(self) -> float:
