@@ -313,6 +313,29 @@ def test_a_write_that_differs_stops_the_job_until_it_is_in_a_step(shop: Shop, pa
     assert len(shop.calls) + shop.count("rowlock_signal") == (2 if how == "batch" else 1)
 
 
+def test_a_loop_that_follows_the_advice_makes_its_later_writes(shop: Shop, payout: Any) -> None:
+    orders = iter(range(1, 9))
+
+    def pay_next() -> None:
+        payout.enqueue(next(orders))
+
+    @shop.job()
+    def payday(ctx: Context) -> None:
+        for day in range(3):
+            if not is_corrected:
+                pay_next()
+            elif ctx.patched(f"payout:{day}"):
+                ctx.transaction(f"pay:{day}", pay_next)
+            ctx.sleep(f"night:{day}", 60)
+
+    is_corrected = False
+    assert_stops(shop, id := payday.enqueue().id, "In a loop, give each round its own patch name")
+    is_corrected = True
+    shop.t.jobs.replay(id)
+    assert_succeeds(shop, id)
+    assert shop.calls == [1, 3, 4]  # the stopped attempt has drawn the 2
+
+
 @pytest.mark.databases("sqlite", reason="U27: only there does the caller's transaction block other writers")
 def test_an_async_session_that_has_written_does_not_block_the_read_of_the_notes(shop: Shop, payout: Any) -> None:
     @shop.job()

@@ -184,7 +184,8 @@ class Writes:
                 f"Before step {step.name!r}, the handler would have {label} outside of a step. An earlier attempt "
                 "has made another call there, such as one with other arguments, or another key, batch or task id. If "
                 "this call is no repeat, replay the job with --force. Otherwise move it into ctx.transaction, under "
-                "`if ctx.patched(name):`, and replay the job."
+                "`if ctx.patched(name):`, and replay the job. In a loop, give each round its own patch name, or this "
+                "job skips all later rounds' calls."
             )
 
     def save(self, *, is_last: bool = False) -> Operation[None]:
