@@ -12,10 +12,12 @@ from support.django_site import Site, all_drivers
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
 
 SETTINGS = {
-    "without USE_TZ": ("USE_TZ = False; TIME_ZONE = 'Etc/GMT+8'", 8),
-    "the database's zone": ("DB['TIME_ZONE'] = 'Etc/GMT+8'", 8),
-    "only for display": ("TIME_ZONE = 'Etc/GMT+8'", 0),
+    "without USE_TZ": ("USE_TZ = False; TIME_ZONE = 'Etc/GMT+8'", 0),
+    "the database's zone": ("DB['TIME_ZONE'] = 'Etc/GMT+8'", 0),
+    # Django stores UTC, but gives the process this zone. So a table that is no model may hold local times.
+    "only for display": ("TIME_ZONE = 'Etc/GMT+8'", 8),
 }
+"""Each project's settings, and how many hours late its rows are deleted."""
 PROGRAM = """
 from datetime import UTC, datetime, timedelta
 import sqlalchemy as sa
@@ -41,7 +43,7 @@ metadata.create_all(app.database.engine())
 with connection.cursor() as cursor:
     cursor.execute("INSERT INTO mail (id) VALUES (1)")
     for minutes in (50, 70):
-        seen = connection.ops.adapt_datetimefield_value(timezone.now() - timedelta(minutes=minutes))
+        seen = connection.ops.adapt_datetimefield_value(timezone.now() - timedelta(hours={late}, minutes=minutes))
         cursor.execute("INSERT INTO login VALUES (%s, %s)", [minutes, seen])
 sweeper.FIRST_PAUSE_S = 0
 with app.worker_thread():
@@ -49,7 +51,7 @@ with app.worker_thread():
     done_at = wait_until(lambda: read(mail.c.done_at)[0])
 assert read(login.c.id) == [50]
 assert abs(done_at.replace(tzinfo=UTC) - datetime.now(UTC)) < timedelta(minutes=10), done_at
-assert app.retention.plan()[-1].margin == timedelta(hours={hours})
+assert app.retention.plan()[-1].margin == timedelta(hours=8)
 """
 
 
@@ -58,8 +60,8 @@ assert app.retention.plan()[-1].margin == timedelta(hours={hours})
 @pytest.mark.parametrize("project", SETTINGS)
 def test_djangos_zone_shifts_no_time(database: Database, driver: str, project: str, tmp_path: Path) -> None:
     # contract: N12, Q13
-    settings, hours = SETTINGS[project]
-    Site(tmp_path, database.url, driver, settings).run(PROGRAM.format(hours=hours), migrate=True)
+    settings, late = SETTINGS[project]
+    Site(tmp_path, database.url, driver, settings).run(PROGRAM.format(late=late), migrate=True)
 
 
 HANDLERS = """
