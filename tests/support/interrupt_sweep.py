@@ -106,9 +106,12 @@ def report(batch: BatchEnded) -> None: ...
 
 
 def checks_signals(frame: FrameType, event: str) -> bool:
+    code = frame.f_code.co_code
+    if event == "c_return":  # Python runs no handler between a C function's `__enter__` and its `with` block
+        return code[frame.f_lasti - 2] != dis.opmap["LOAD_SPECIAL"]
     if event != "call":
-        return event == "c_return"
-    opcode, argument = frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2] or (0, 0)
+        return False
+    opcode, argument = code[frame.f_lasti : frame.f_lasti + 2] or (0, 0)
     return opcode == dis.opmap["RESUME"] and argument & 3 < AFTER_AWAIT
 
 
