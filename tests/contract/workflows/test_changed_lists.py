@@ -81,7 +81,7 @@ def test_a_query_that_shrinks_before_a_retry_stops_the_job(shop: Shop, invoices:
             ctx.step(f"pay:{number}", pay, invoice)
 
     id = payout.enqueue().id
-    assert_stops(shop, id, "'pay:", "--restart")
+    assert_stops(shop, id, "'pay:", "--restart", "keep the old code under `else:`")
     assert shop.calls == invoices[:2]
     shop.t.jobs.replay(id)
     assert_stops(shop, id)

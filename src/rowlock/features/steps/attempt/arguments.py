@@ -66,9 +66,9 @@ class Arguments:
             self._exit.refuse_unless_forced(
                 f"Step {name!r} follows parallel steps, and now gets other arguments than in an earlier attempt. "
                 "Those steps may have ended in another order. Use the list that ctx.agather returns, or run a race "
-                "inside one step. Read values that change inside the step's function, under ctx.patched. If the "
-                "change is harmless, replay the job with --force. Otherwise replay it with --restart, which repeats "
-                "every step."
+                "inside one step. Read values that change inside the step's function. Put the new code under "
+                "ctx.patched, and keep the old code under `else:`. If the change is harmless, replay the job with "
+                "--force. Otherwise replay it with --restart, which repeats every step."
             )
         if loop is not None:
             returned_none = step is not None and step.value == "null"

@@ -23,8 +23,8 @@ from rowlock.features.steps.attempt.exits import Exit
 _NUMBER = re.compile("[0-9]+")
 _WAY_OUT = (
     "Steps with a number in their name are compared. If the change is harmless, replay the job with --force. Otherwise "
-    "replay it with --restart, which repeats every step. Then fix the code, with new or changed steps under "
-    "ctx.patched: read a loop's list in a step, name each step after its item, and pass it that item. Read other "
+    "replay it with --restart, which repeats every step. Then fix the code under ctx.patched, and keep the old code "
+    "under `else:`. Read a loop's list in a step, name each step after its item, and pass it that item. Read other "
     "changing values inside the step's function."
 )
 
