@@ -89,6 +89,8 @@ SQLITE: Defaults = {
     "automatic_index": ("OFF",),
 }
 DEFAULTS = {"sqlite": SQLITE, "postgresql": POSTGRESQL, "mariadb": MARIADB, "mysql": MYSQL}
+SINCE_VERSION = {"sql_generate_invisible_primary_key": (8, 0, 30)}
+"""The settings that the oldest supported server lacks."""
 STRICTER_LEVELS = frozenset({"serializable", "SERIALIZABLE", "'repeatable read'"})
 
 
@@ -120,6 +122,8 @@ def set_defaults(observer: sa.Connection, settings: Mapping[str, str], undo: Exi
     if observer.dialect.name == "sqlite":
         return lambda: engine_with_pragmas(url, settings)
     for name, value in settings.items():
+        if observer.dialect.server_version_info < SINCE_VERSION.get(name, ()):
+            continue
         if observer.dialect.name == "postgresql":
             observer.exec_driver_sql(f"ALTER DATABASE {url.database} SET {name} = {value}")
         else:
