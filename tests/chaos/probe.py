@@ -5,6 +5,7 @@ A worker can't measure them itself. Its own slowness, such as a blocked event lo
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import os
 import time
@@ -34,6 +35,7 @@ def start(config: Config, cleanup: ExitStack) -> None:
 def _run(config: Config, pipe: Connection) -> None:
     """After each sleep and write, log a beat for each live worker, with how long it has waited for a CPU."""
     os.setsid()  # Linux shares the CPU by session, and each worker has its own, too
+    logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # without a quorum, Galera fails each rollback
     log, engine = EffectsLog(Path(config.folder)), create_engine(config.url, isolation_level="AUTOCOMMIT")
     with engine.connect() as connection:
         connection.execute(probes.insert().values(id=1, beats=0))
