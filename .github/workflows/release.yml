@@ -1,4 +1,4 @@
-# Builds, checks and publishes a tag such as v0.1.0: the package on PyPI, and the documentation on GitHub Pages.
+# Builds, checks and publishes a tag such as v0.3.0: the package on PyPI, and the documentation on GitHub Pages.
 # contributing/maintainers.md says what has to be set up first.
 # This workflow is checked with actionlint. It hasn't run on GitHub yet.
 name: Release

@@ -1,4 +1,4 @@
-"""A worker of format 1 runs on the newest tables, beside a new worker (S1). Its source comes from git."""
+"""A worker of each released version runs on the newest tables, beside a new worker (S1). Its source comes from git."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support import released
 from support.kill import KillKit, Worker
 from support.waiting import BOUND, wait_until
 
-pytestmark = pytest.mark.new_database
+pytestmark = [pytest.mark.new_database, released.every_version]
 
 PROGRAM = """
 import rowlock
@@ -44,8 +44,8 @@ def kit(kill_kit, database) -> KillKit:
 
 
 @pytest.fixture
-def start_old(kit: KillKit, tmp_path: Path):
-    source = released.source(tmp_path)
+def start_old(kit: KillKit, tmp_path: Path, version: str):
+    source = released.source(version, tmp_path)
 
     def start() -> Worker:
         worker = kit.run("run", f"{kit.name}:app", source=source).ready()

@@ -77,7 +77,7 @@ def test_waiting_workflows_finish_under_old_and_new_workers_in_turn(
     kill_kit: Callable[..., KillKit], dialect: str, tmp_path: Path
 ) -> None:  # contract: U1, U27, U28
     kit = kill_kit(SOURCE, job={"poll_ms": 20})
-    old = released.source(tmp_path)
+    old = released.source("0.1.0", tmp_path)
 
     def command(*arguments: str, source: Path | None = None) -> None:
         process = kit.run(*arguments, source=source)

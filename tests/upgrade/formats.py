@@ -13,7 +13,7 @@ CHECKSUMS = {
     "running_rows": "f4f682a0c6991477b554467a6769de1e8526a36324a39f8e87cbdbff4de581b3",
     "key_index": "f7ef7155b7f684f09668927db5172380568abf53ea38c91cebc2467e1feef72d",
 }
-"""By the format's last migration. Only ever add a line."""
+"""By the format's last migration: `initial` for 0.1.0, and `key_index` for 0.2.0. Only ever add a line."""
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,12 @@ from contextlib import closing
 
 import pytest
 from sqlalchemy import Engine, make_url
+from sqlalchemy.schema import CreateColumn
 
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects.ddl import Index
 from rowlock.store.migrations.migration import AddColumn, CreateIndex, DropColumn, DropIndex, DropTable, Migration
 from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
@@ -39,6 +41,21 @@ def test_each_migration_has_its_format_stored() -> None:
 def test_the_initial_migration_has_no_steps() -> None:
     # contract: S1
     assert migrations.MIGRATIONS[0] == Migration("initial", ()), ADVICE
+
+
+def test_the_migrations_of_format_2_never_change() -> None:
+    # contract: S1
+    def spelled_out(step: object) -> object:
+        return f"{step.table}.{CreateColumn(step.column)}" if isinstance(step, AddColumn) else step
+
+    key_index = Index("rowlock_job", "key", "key, id", where="length(key) IS NOT NULL", mysql="`key`(766), id")
+    released = migrations.MIGRATIONS[1:4]
+    assert {each.name: list(map(spelled_out, each.steps)) for each in released} == {
+        "step_checks": ["rowlock_step.digests TEXT", "rowlock_step.in_branch INTEGER", "rowlock_step.result_type TEXT"],
+        "running_rows": ["rowlock_worker.running_rows TEXT"],
+        "key_index": [CreateIndex(key_index)],
+    }, ADVICE
+    assert not any(each.breaking for each in released), ADVICE
 
 
 def names_changed_by(later: Sequence[Migration]) -> set[str]:
