@@ -26,7 +26,7 @@ from rowlock.model.payload.signature import read_parameters
 from rowlock.model.settings.settings import Settings
 from rowlock.store.admin.records import JobRecord, unfinished_under_key
 from rowlock.store.connections.caller import AMBIENT, Async, Sync
-from rowlock.store.connections.registry import current_or_main_schema
+from rowlock.store.connections.registry import current_or_main_schema, database_to_list
 from rowlock.store.connections.targets import given_engines
 from rowlock.worker.attempts import default_executor
 from rowlock.worker.attempts.handler import NotReceivedError
@@ -223,7 +223,7 @@ def joined_connection(app: App, job: Job[Any, Any] | None = None) -> Sync | Asyn
     Raises:
         WrongDatabase: The running transactional handler works in another database than the job's.
     """
-    db = app.databases[job.database] if job else app.jobs._database(None)  # noqa: SLF001
+    db = app.databases[job.database] if job else database_to_list(app.databases, None)
     chosen = app._binding.choose(db, None, detached=False, who="The job")
     return None if chosen is AMBIENT else chosen
 

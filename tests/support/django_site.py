@@ -26,9 +26,8 @@ PRELUDE = """
 import django; django.setup()
 from pathlib import Path
 from django.db import connection, transaction
-from rowlock.admin.filters import checked_id
 from rowlock.django import app
-from rowlock.django.result_ids import result_id
+from rowlock.django.result_ids import job_id_of, result_id
 from shop import tasks
 from shop.models import Note, texts
 from support.waiting import wait_until

@@ -63,7 +63,7 @@ def test_only_the_tasks_own_connection_can_have_an_outage(
     site_with_tasks(tmp_path, database.url, driver, "DATABASES['replica'] = dict(DB)").run(
         f"""
         def end_of(alias, statement):
-            id = checked_id(tasks.fail_once.enqueue(alias, statement).id)
+            id = job_id_of(tasks.fail_once.enqueue(alias, statement).id)
             wait_until(lambda: (job := app.jobs.get(id)).category or job.state == "succeeded", 60)
             job = app.jobs.get(id)
             return job.state, job.attempt, tasks.starts.count([alias, statement])

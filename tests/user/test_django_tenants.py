@@ -22,7 +22,7 @@ def test_a_tenants_superuser_can_neither_see_nor_cancel_jobs(tmp_path: Path, pub
 
         browser = Client()
         browser.force_login(User.objects.create_superuser("ann"))
-        id = checked_id(tasks.echo.enqueue().id)
+        id = job_id_of(tasks.echo.enqueue().id)
         pages = ["/admin/rowlock/job/", "/ops/jobs/", f"/ops/jobs/jobs/{{id}}"]
 
         connection.schema_name = "acme"  # as django-tenants' middleware does

@@ -56,7 +56,7 @@ def run_all():
         app.run_burst()
 
 def outcome(result):
-    job = app.jobs.get(checked_id(result.id))
+    job = app.jobs.get(job_id_of(result.id))
     return job.state, job.error_class
 
 loops = ("records", "ids", "all records", "saved list")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from types import EllipsisType
 from typing import Any, TypedDict
 
-from rowlock.admin.filters import checked_by, checked_change_limit, refuse_none
+from rowlock.admin.filters import check_id_list, checked_by, checked_change_limit, refuse_none
 from rowlock.errors import ArgumentError, NotFound
 from rowlock.model.helpers.validation import check_flags, did_you_mean, short_repr
 from rowlock.store.admin import records
@@ -74,8 +74,8 @@ def change_dead_rows(
 ) -> Write[RowsResult]:
     """Return a replay or a purge with these `RowOptions`. Raises `ArgumentError` or `NotFound`."""
     refuse_none(action, {"ids": ids})
-    if ids is not ... and (isinstance(ids, str | bytes) or not isinstance(ids, Collection)):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f"`ids` is {short_repr(ids)}. Pass a list of row ids.")
+    if ids is not ...:
+        check_id_list(ids, of="row")
     if progress is not None and not callable(progress):
         raise ArgumentError(f"`progress` is {short_repr(progress)}. Pass a function that takes a number.")
     check_flags(dry_run=dry_run)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rowlock.store import workers
-from rowlock.store.connections.registry import get_database
+from rowlock.store.connections.registry import database_to_list
 from rowlock.store.sql_context import in_snapshot
 from rowlock.store.workers import WorkerInfo
 from rowlock.worker.setup.app_view import AppView
@@ -21,4 +21,4 @@ class Workers:
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return tuple(get_database(self._app.databases, database).run(in_snapshot(workers.list_)))
+        return tuple(database_to_list(self._app.databases, database).run(in_snapshot(workers.list_)))

@@ -41,12 +41,12 @@ class Control(control.Control):
         """Carry out a command. With `reply`, return a list with `{name: answer}` for each live worker."""
         if connection is not None and connection.transport.driver_type != transport.NAME:
             return super().broadcast(command, arguments, destination, connection, reply, **options)
-        with current_or_main_schema():  # a revocation enqueues notes, and Celery's command line can't name a schema
+        with current_or_main_schema():  # Celery's command line can't name a schema
             answer = self._answer(command, arguments or {})
-        if not reply:
-            return None
-        meant = maybe_list(destination)
-        replies = [{each.node: answer(each)} for each in self._workers() if not meant or each.node in meant]
+            if not reply:
+                return None
+            meant = maybe_list(destination)
+            replies = [{each.node: answer(each)} for each in self._workers() if not meant or each.node in meant]
         if callback := options.get("callback"):
             for each in replies:
                 callback(each)

@@ -26,7 +26,7 @@ from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
 if TYPE_CHECKING:
     from rowlock.admin.schemas.scope import Scope
     from rowlock.store.admin.bulk import BulkResult
-    from rowlock.store.admin.records import JobRecord
+    from rowlock.store.admin.records import Filter, JobRecord
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
 Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", description=_IDS_HELP, show_default=False)]
@@ -80,6 +80,8 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
         json: Json = False,
         **filter: Any,
     ) -> None:
+        from rowlock.admin.filters import checked_filter
+
         ids, app = parse_ids_and_app(words, app)
         _check_selection(ids, filter, limit, runnable=runnable)
         with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
@@ -90,7 +92,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
             if verb == "prioritize":
                 method = partial(method, to=to)
             if ids and verb == "cancel":
-                _note_successors(scope, dict.fromkeys(scope.databases, ids))
+                _note_successors(scope, dict.fromkeys(scope.databases, ids), checked_filter(loaded_app, **filter))
             if len(ids) > 1:
                 _change_several(scope, method, ids, verb, participle, dry_run=dry_run, yes=yes, json=json)
                 return
@@ -109,7 +111,7 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
             if dry_run:
                 results = _change_each_schema(scope, partial(run, dry_run=True), limit, participle=None)
             elif is_by_filter and not yes:
-                results = _confirm_and_change(scope, run, limit, verb, participle)
+                results = _confirm_and_change(scope, run, checked_filter(loaded_app, **filter), limit, verb, participle)
             else:
                 _confirm_half_done(partial(run, dry_run=True, database=database), verb, yes=yes)
                 results = _change_each_schema(scope, partial(run, dry_run=False), limit, participle)
@@ -183,6 +185,8 @@ cancel = _build_command(
     A job with compensations runs them first, unless --force is given. It can also be cancelled while it is dead or
     blocked, by its ID or --key, or with that --state. Past its point of no return, only --force cancels it.
     A job with steps stops at its next step, unless --force interrupts it.
+
+    With --key, and no other filter than --job, this also drops that key's debounced calls that aren't jobs yet.
 
     \b
     Examples:
@@ -307,7 +311,7 @@ def _change_each_schema(
 
 
 def _confirm_and_change(
-    scope: Scope, run: Callable[..., BulkResult], limit: int | None, verb: str, participle: str
+    scope: Scope, run: Callable[..., BulkResult], filter: Filter, limit: int | None, verb: str, participle: str
 ) -> dict[str, BulkResult]:
     """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
     from rowlock.store.sql_context import database_now
@@ -316,7 +320,7 @@ def _confirm_and_change(
     plans = _change_each_schema(scope, partial(run, dry_run=True), limit, None)
     counts = {name: each.count for name, each in plans.items() if each.count}
     if verb == "cancel":
-        _note_successors(scope, {name: each.ids for name, each in plans.items()})
+        _note_successors(scope, {name: each.ids for name, each in plans.items()}, filter)
     if counts:
         _confirm(scope, verb, participle, plans, by_ids=False)
 
@@ -358,10 +362,10 @@ def _note_ages(filter: Mapping[str, Any], *, yes: bool, dry_run: bool) -> None:
             output.note(f"This selects only jobs that were {label.lower()} {words}.")
 
 
-def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]]) -> None:
+def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]], filter: Filter) -> None:
     from rowlock.features.debounce.successors import cancel_notice
 
-    if notice := cancel_notice({scope.databases[name]: schema_ids for name, schema_ids in ids.items()}):
+    if notice := cancel_notice({scope.databases[name]: schema_ids for name, schema_ids in ids.items()}, filter):
         output.note(notice)
 
 

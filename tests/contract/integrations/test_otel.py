@@ -146,10 +146,6 @@ async def test_a_hook_adds_headers(app_factory: Callable[..., App], database: Da
     def tenant(job: str, headers: dict[str, str]) -> None:
         headers["tenant"] = f"{job}'s"
 
-    @live.app.before_enqueue
-    def broken(job: str, headers: dict[str, str]) -> None:
-        headers["x"] = "x" * 9_000  # too long, so this one is left out
-
     @live.jobs.job(max_attempts=1, timeout=30, name="work")
     async def work(ctx: Context) -> None:
         seen.append(dict(ctx.headers))

@@ -59,9 +59,9 @@ def test_a_cancel_takes_one_transaction_and_few_statements(app: App, database: D
         assert app.jobs.cancel(job="post", key="unknown").count == 0
     assert [sent.count("COMMIT") for sent in (by_key, by_id, in_vain)] == [1, 1, 0]
     on_citus = app.databases["default"].dialect.name == "citus"  # it begins each transaction with a DO block
-    assert len(by_key) <= 13 + on_citus, by_key
+    assert len(by_key) <= 14 + on_citus, by_key  # the first looks for debounced calls
     assert len(by_id) <= 10 + on_citus, by_id
-    assert len(in_vain) == 1, in_vain
+    assert len(in_vain) == 2, in_vain
 
 
 def test_cancel_takes_one_job_or_many(app: App, table: JobTable) -> None:  # contract: O4

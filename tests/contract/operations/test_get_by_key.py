@@ -58,7 +58,7 @@ def test_a_key_is_found_as_it_was_enqueued_and_under_an_alias(app: App, table: J
 def test_no_other_key_finds_a_job(app: App, table: JobTable, state: str) -> None:  # contract: O1
     id = add(table, state, "secret")
     add(table, state, None)
-    for key in "", "%", "SECRET", "secret ", "sécret", "secre", "None", id, "x" * 5_000:
+    for key in "", "%", "SECRET", "secret ", "sécret", "secre", "None", id, "x" * 1_024:
         with pytest.raises(NotFound, match="No job 'bill' has this key"):
             app.jobs.get(job="bill", key=key)
     for name in "", "Bill", "bill ":

@@ -70,7 +70,7 @@ def test_a_paused_schedule_says_who_paused_it_and_when(
 
 
 @pytest.mark.databases("sqlite", reason="O4: workers send the same statement on every database")
-def test_a_cancel_says_that_a_successor_still_runs(
+def test_a_cancel_says_what_becomes_of_a_successor(
     app_factory: Callable[..., App],
     jobs: JobGroup,
     capsys: pytest.CaptureFixture[str],
@@ -95,6 +95,10 @@ def test_a_cancel_says_that_a_successor_still_runs(
         assert words in ada.text("/change?action=cancel&state=pending")
         assert words not in ada.text(f"/change?action=cancel&id={plain}") + ada.text(f"/change?action=run_now&id={id}")
         assert words in cli("jobs", "cancel", "--job", "flaky").err  # before it asks
+        dropped = "1 debounced successor with newer arguments will be dropped, too."
+        assert dropped in ada.text("/change?action=cancel&key=doc")
+        assert dropped in cli("jobs", "cancel", "--job", "flaky", "--key", "doc").err
+        assert "will still run" in ada.text("/change?action=cancel&key=doc&state=pending")
         assert words in cli("jobs", "cancel", str(id)).err
         assert words not in cli("jobs", "cancel", str(plain)).err
 

@@ -184,6 +184,14 @@ def test_a_wrong_cursor_is_refused(cli: Cli, ada: Visitor) -> None:  # contract:
         assert ada.get(f"/audit?after={wrong}").status_code == 400
 
 
+def test_a_schedules_command_needs_its_schema(shop: Shop, cli: Cli) -> None:  # contract: V3
+    put = "schedules", "put", "daily", "shop.charge", "@daily", "--arguments", '{"order": 7}'
+    commands = put, *(("schedules", verb, "daily") for verb in ("show", "run", "pause", "resume", "delete"))
+    for command in commands:
+        assert "--schema default" in cli(*command).sentence
+        assert cli(*command, "--schema", "default").code == 0
+
+
 def test_show_prints_a_successors_arguments_only_on_request(shop: Shop, t: TestApp, cli: Cli) -> None:  # contract: O8
     charge = shop.charge.using(schema="hooli", key="k")
     show = ("jobs", "show", str(charge.enqueue(1).id), "--schema", "hooli")

@@ -1,4 +1,4 @@
-"""A wake-up leaves out a saved enqueue or signal. It repeats other writes, so a warning reports them (U27)."""
+"""A wake-up leaves out a saved enqueue, signal or cancel. It repeats other writes, so a warning reports them (U27)."""
 
 from __future__ import annotations
 

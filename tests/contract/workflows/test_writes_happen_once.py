@@ -1,10 +1,12 @@
-"""An enqueue or a signal between steps happens once, however often its workflow wakes up."""
+"""An enqueue, a signal or a cancel between steps happens once, after the next step or wait has saved it."""
 
 # contract: U27
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from threading import Event
 from typing import Any
 
 import pytest
@@ -13,9 +15,12 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Dead, Signal, Snooze
 from rowlock.errors import DatabaseUnavailable, NotFound
-from rowlock.features.steps import notes
+from rowlock.features.steps import notes, writes
+from support.databases import Database
 from support.resumed import assert_stops, assert_succeeds
 from support.shop import Shop, only_logic, open_shop, plays_operator
+from support.statements import all_statements
+from support.waiting import wait_until
 
 shop = pytest.fixture(open_shop)
 vote = Signal[None]("vote")
@@ -200,7 +205,7 @@ def test_a_restart_repeats_an_enqueue_and_a_forced_replay_does_not(shop: Shop, p
 
 
 @pytest.mark.parametrize("how", ["enqueue", "signal", "enqueue in autocommit", "signal in autocommit"])
-def test_a_write_commits_together_with_its_note(
+def test_an_outage_while_a_write_is_saved_does_not_repeat_it(
     shop: Shop, payout: Any, poll: Any, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     poll_id = poll.enqueue().id
@@ -220,7 +225,7 @@ def test_a_write_commits_together_with_its_note(
                 poll.using(connection).signal(vote, None, id=poll_id)
         ctx.sleep("delivery", 60)
 
-    monkeypatch.setattr(notes, "add_write", lose_connection)
+    monkeypatch.setattr(notes, "put", lose_connection)
     assert_succeeds(shop, sale.enqueue().id)
     assert len(shop.calls) == 1
 
@@ -421,7 +426,7 @@ def test_a_poller_starts_a_job_again_that_its_signal_has_missed(shop: Shop) -> N
     assert shop.calls == [1, 2, 3, 4]
 
 
-def test_a_retry_enqueues_a_dead_job_again_and_a_wake_up_does_not(shop: Shop) -> None:
+def test_a_snooze_enqueues_a_dead_job_again_and_a_wake_up_does_not(shop: Shop) -> None:
     ids = []
 
     @shop.job()
@@ -564,3 +569,223 @@ def test_a_worker_without_the_patch_does_not_enqueue_the_old_branch(shop: Shop, 
     has_patch = True
     assert_succeeds(shop, id)
     assert shop.calls == [7]
+
+
+@pytest.mark.parametrize("how", ["enqueue", "many", "signal"])
+@pytest.mark.parametrize("again", [Snooze(60), ConnectionError()], ids=["snooze", "retry"])
+def test_a_write_that_no_step_follows_is_made_in_each_attempt(
+    shop: Shop, payout: Any, poll: Any, how: str, again: BaseException
+) -> None:
+    poll_id = poll.enqueue().id
+    is_paid = iter([False, False, False, True])
+    remind = {
+        "enqueue": lambda: payout.enqueue(7),
+        "many": lambda: payout.enqueue_many([7]),
+        "signal": lambda: poll.signal(vote, None, id=poll_id),
+    }[how]
+
+    @shop.job(max_attempts=9)
+    def collect(ctx: Context) -> None:
+        ctx.step("invoice", list)
+        if not next(is_paid):
+            remind()
+            raise again
+
+    assert_succeeds(shop, collect.enqueue().id)
+    assert len(shop.calls) == 3
+
+
+@only_logic
+@pytest.mark.parametrize("then", ["a patch", "a deadline", "a step in finally"])
+def test_only_a_step_that_can_run_saves_a_write(shop: Shop, payout: Any, then: str) -> None:
+    @shop.job()
+    async def collect(ctx: Context) -> None:
+        await ctx.astep("invoice", list)
+        try:
+            if len(shop.calls) < 3:
+                await payout.aenqueue(7)
+                if then == "a patch":
+                    await ctx.apatched("weekly")
+                elif then == "a deadline":
+                    await ctx.acancel_after("30d")
+                raise Snooze(60)
+            if then == "a patch":
+                await ctx.apatched("weekly")
+        finally:
+            if then == "a step in finally":
+                await ctx.astep("close", list)
+
+    assert_succeeds(shop, collect.enqueue().id)
+    assert shop.calls == [7, 7, 7]
+
+
+@only_logic
+def test_an_error_before_the_step_does_not_undo_a_saved_write(shop: Shop, payout: Any) -> None:
+    attempts = []
+
+    @shop.job(max_attempts=9)
+    def sale(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        payout.enqueue(7)
+        if len(attempts) == 2:
+            raise ConnectionError
+        ctx.step("ship", list if len(attempts) > 2 else lambda: shop.fail("outage"))
+
+    assert_succeeds(shop, sale.enqueue().id)
+    assert shop.calls == ["outage", 7]
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("end", ["shutdown", "snooze", "death", "snooze in the second run"])
+def test_a_write_stays_saved_however_the_first_step_ends(app: App, end: str) -> None:
+    has_begun = Event()
+
+    def pack(ctx: Context) -> None:
+        if has_begun.is_set():
+            return
+        has_begun.set()
+        if end == "shutdown":
+            wait_until(ctx.raise_if_stopping)
+        raise Dead("no") if end == "death" else Snooze(0)
+
+    @app.job(name="payout", max_attempts=1, timeout=300)
+    def payout() -> None: ...
+
+    @app.job(name="sale", max_attempts=2, timeout=300)
+    def sale(ctx: Context) -> None:
+        if "second" in end and ctx.run_number == 1:
+            ctx.continue_as_new()
+        payout.enqueue()
+        ctx.step("pack", pack, ctx)
+
+    id = sale.enqueue().id
+    with app.worker_thread():
+        wait_until(has_begun.is_set)
+        if end == "death":
+            wait_until(lambda: app.jobs.get(id).state == "dead")
+            app.jobs.replay(id)
+    app.run_burst()
+    assert (app.jobs.get(id).state, len(app.jobs.list(job="payout").items)) == ("succeeded", 1)
+
+
+@only_logic
+def test_a_job_that_has_never_begun_a_step_reads_no_notes(shop: Shop, payout: Any, database: Database) -> None:
+    sent = []
+
+    @shop.job()
+    def poller(ctx: Context) -> Snooze | None:
+        with all_statements(database) as statements:
+            payout.enqueue(7)
+        sent.extend(statements)
+        return Snooze(60) if len(shop.calls) < 2 else None
+
+    assert_succeeds(shop, poller.enqueue().id)
+    assert shop.calls == [7, 7, 7]
+    assert [each for each in sent if "rowlock_job" in each]
+    assert not [each for each in sent if "rowlock_step" in each]
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("how", ["by key", "by id", "by ids", "in a session", "nothing to cancel"])
+def test_a_cancel_between_steps_spares_the_replacement(shop: Shop, payout: Any, how: str) -> None:
+    jobs, reminder = shop.t.app.jobs, payout.using(key="visit:7", delay="9d")
+    old = None if how == "nothing to cancel" else reminder.enqueue(1).id
+    results = []
+
+    def cancel() -> object:
+        if how == "in a session":
+            with Session(shop.engine) as session, session.begin():
+                return jobs.cancel(key="visit:7", connection=session)
+        if how == "by id":
+            return jobs.cancel(old)
+        return jobs.cancel(ids=[old]) if how == "by ids" else jobs.cancel(job="payout", key="visit:7")
+
+    @shop.job()
+    def reschedule(ctx: Context) -> None:
+        ctx.step("confirm", list)
+        results.append(cancel())
+        ctx.transaction("replace", lambda: reminder.enqueue(2).id)
+        ctx.sleep("visit", 60)
+        ctx.sleep("review", 60)
+
+    assert_succeeds(shop, reschedule.enqueue().id)
+    states = [each.state for each in shop.t.jobs.list(job="payout").items]
+    assert states == (["pending", "cancelled"] if old else ["pending"])
+    assert results == results[:1] * 3
+
+
+@only_logic
+def test_an_async_cancel_is_saved_and_one_that_differs_stops_the_job(shop: Shop, payout: Any) -> None:
+    first, second = (payout.using(delay="9d").enqueue(order).id for order in (1, 2))
+    ids = iter([first, first, second])
+
+    @shop.job()
+    async def withdraw(ctx: Context) -> None:
+        await shop.t.app.jobs.acancel(next(ids))
+        await ctx.asleep("first", 60)
+        await ctx.asleep("second", 60)
+
+    assert_stops(shop, withdraw.enqueue().id, "Before step 'first'", "jobs.cancel", "ctx.transaction")
+    assert [shop.t.jobs.get(id).state for id in (first, second)] == ["cancelled", "pending"]
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("how", ["cancel", "enqueue", "debounced call", "signal"])
+@pytest.mark.parametrize("is_rolled_back", [True, False])
+def test_a_write_is_saved_only_if_it_has_committed_itself(
+    shop: Shop, payout: Any, how: str, is_rolled_back: bool
+) -> None:
+    amount = Signal[int]("amount")
+    debounced = payout.using(key="k", debounce="9d")
+    other = debounced.enqueue(0).id
+    commits = []
+
+    def write(connection: sa.Connection, number: int) -> None:
+        match how:
+            case "cancel":
+                shop.t.app.jobs.cancel(other, connection=connection)
+            case "enqueue":
+                payout.using(connection, delay="9d").enqueue(number)
+            case "debounced call":
+                debounced.using(connection).enqueue(number)
+            case _:
+                payout.using(connection).signal(amount, number, id=other)
+
+    @shop.job()
+    def sale(ctx: Context) -> None:
+        ctx.step("charge", list)
+        with shop.engine.connect() as connection:
+            connection.begin()
+            statements: list[str] = []
+            sa.event.listen(connection, "before_cursor_execute", lambda *args: statements.append(args[2]))
+            write(connection, 7)
+            commits.append(any(re.search(r"(INSERT INTO|UPDATE) \S*rowlock", each) for each in statements))
+            if is_rolled_back and len(commits) == 1:
+                connection.rollback()
+                if how != "cancel":  # a similar write, which gets the same id on SQLite
+                    with connection.begin():
+                        write(connection, 8)
+            else:
+                connection.commit()
+        if len(commits) == 1:
+            ctx.step("ship", shop.fail, "outage")
+        ctx.step("ship", list)
+
+    assert_succeeds(shop, sale.enqueue().id)
+    assert commits == [True, is_rolled_back]
+
+
+@only_logic
+def test_many_writes_between_steps_are_all_saved(shop: Shop, payout: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writes, "MAX_KEPT_BYTES", 100)  # the limit of a job that has no step yet
+    monkeypatch.setattr(writes, "PAGE", 3)
+
+    @shop.job()
+    def payday(ctx: Context) -> None:
+        ctx.step("plan", list)
+        for order in range(10):
+            payout.enqueue(order)
+        ctx.sleep("report", 60)
+
+    assert_succeeds(shop, payday.enqueue().id)
+    assert shop.calls == list(range(10))

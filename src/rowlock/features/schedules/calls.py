@@ -7,9 +7,11 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
+from msgspec.structs import replace
+
 from rowlock.errors import ArgumentError
 from rowlock.model.jobs.calls import shared_connection
-from rowlock.model.jobs.enqueue_options import CallOptions
+from rowlock.model.jobs.enqueue_options import CallOptions, EnqueueRequest
 from rowlock.model.jobs.job import Call, CallBuilder, Job, as_call
 from rowlock.model.jobs.stored_call import StoredCall, StoredOptions, check_stored
 from rowlock.model.payload.fingerprint import without_marks
@@ -34,6 +36,12 @@ def checked_call(given: object, jobs: Mapping[str, Job[Any, Any]], *, where: str
                 f"{where}: `{option}` can't be a fixed time, because the job runs repeatedly. Use a duration."
             )
     return call
+
+
+def with_stored_headers(call: Call, request: EnqueueRequest) -> Call:
+    """Return the call with the headers of `request` among the options that `encode_call` stores."""
+    options = call._call_options
+    return Call(call.job, request, replace(options, fields={**options.fields, "headers": request.headers}))
 
 
 def encode_call(call: Call) -> str:

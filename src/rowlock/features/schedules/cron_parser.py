@@ -78,6 +78,13 @@ class Parsed(NamedTuple):
     """Pairs of weekday and its number in the month: (2, 1) for `TUE#1`, and (5, LAST) for `FRIL`."""
     has_wildcard_time: bool
     """Whether the minute or the hour begins with `*`."""
+    has_wildcard_day: bool
+    """Whether the day of the month or of the week begins with `*`."""
+
+    @property
+    def restricts_both_days(self) -> bool:
+        """Whether both day fields leave out some values. A day then has to match only one of them."""
+        return all(len(self.fields[each]) < FIELDS[each].size for each in (2, 4))
 
 
 def _split(text: str) -> list[str]:
@@ -130,7 +137,8 @@ def parse(text: str) -> Parsed:
             else:
                 values.update(value % 7 for value in item.values())
         fields.append(frozenset(values))
-    return Parsed(tuple(fields), last_day, frozenset(nth_weekdays), any(part.startswith("*") for part in parts[:2]))
+    minute, hour, day, _, weekday = (part.startswith("*") for part in parts)
+    return Parsed(tuple(fields), last_day, frozenset(nth_weekdays), minute or hour, day or weekday)
 
 
 class _Item(NamedTuple):

@@ -178,6 +178,20 @@ def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None
     return None
 
 
+def check_day_fields(schedule: Schedule, *, where: str, strict: bool) -> None:
+    """Raise `DeclarationError` for an expression that a crontab reads differently. Stored ones aren't checked."""
+    if strict:  # the first design has only one reading
+        return
+    for each in schedule.triggers:
+        if isinstance(each, Cron) and each._has_two_readings:
+            raise DeclarationError(
+                f"{where}: {each.text!r} has two readings. In a crontab both day fields must match, because one begins "
+                "with *. In Rowlock one match is enough. If you mean either, replace that * with 1-31 for the day of "
+                "the month, or 0-6 for the weekday. If you mean both, keep one field, and let the handler check "
+                "ctx.run_at for the other."
+            )
+
+
 def _option_hint(option: str) -> str:
     if option == "timezone":
         return "Pass it to Cron(…, timezone=…)"

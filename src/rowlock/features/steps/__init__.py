@@ -25,17 +25,17 @@ In the handler's task or thread, below `attempt/`, each question has one owner:
     ending.py       What is the outcome, once the handler has ended?
 
 On the worker's loop, `waker.py` makes waiting jobs due, and `compensator.py` runs the compensations of sagas.
-`writes.py` makes an enqueue or a signal between steps once. `notes.py` has the rows that are no steps.
+`writes.py` saves the enqueues, signals and cancels between steps, which `write_kinds.py` describes.
+`notes.py` has the rows that are no steps.
 `operations.py` and `inspection.py` serve callers and operators. `answers.py` finds the wait that a signal answers.
 `rows.py` says what the rows hold.
 
 These must stay true:
 
 1. A step returns its result only after its checkpoint has committed, and every write checks the attempt's claim.
-   Only the note of an enqueue or a signal doesn't. It commits with that write, which has happened in any case.
 2. A saved step never runs again, unless an operator asks for that.
 3. New work begins only behind `Gate.go_on`, so a check there comes before any effect.
-   An enqueue or a signal between steps is no such work, and has its own check in `writes.py`.
+   A write between steps is no such work, and has its own check in `writes.py`.
 4. Once `Exit` has a reason, no step begins, whatever the handler catches.
 5. An operation can run again after a database error, so it changes memory only after its statement has succeeded.
 6. The order in which parallel steps end isn't saved, so no rule depends on it.

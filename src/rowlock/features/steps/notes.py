@@ -26,14 +26,14 @@ STOP = "rowlock:stop"
 STOPPED = '"stopped"'
 FORCED = '"forced"'
 WRITE = "rowlock:write:"
-"""The start of the names of the notes that each hold the result of an enqueue or a signal."""
+"""The start of the names of the notes that each hold the result of an enqueue, a signal or a cancel."""
 
 _s = schema.step.c
 IS_NOTE = (_s.kind == PUBLISHED) & (_s.number < 0)
 IS_NOTE_SQL = f"(kind = '{PUBLISHED}' AND number < 0)"
 _INSERT = (
     "INSERT INTO rowlock_step (job_id, name, kind, number, status, value, started_at, saved_at)"
-    f" VALUES (:id, :name, '{PUBLISHED}', :number, 'done', :value, {{now}}, {{now}})"
+    f" VALUES (:id, :name, '{PUBLISHED}', :number, 'done', :value, :at, :at)"
 )
 
 
@@ -41,21 +41,13 @@ def put(conn: Connection, db: SqlContext, id: int, run_number: int, name: str, v
     """Insert or replace a note. The caller must have checked the attempt's claim."""
     replace = db.dialect.or_update("job_id, name, kind", "number", "value", "saved_at")
     row = {"id": id, "name": name, "number": -run_number, "value": value, "at": db.dialect.to_db(db.clock.host_now())}
-    conn.execute(text(f"{_INSERT.format(now=':at')} {replace}"), row)
+    conn.execute(text(f"{_INSERT} {replace}"), row)
 
 
-def add_write(conn: Connection, db: SqlContext, record: Claimed, name: str, result: str) -> None:
-    """Note a write. This works on a caller's connection, and doesn't lock the job, whose lease must stay renewable."""
-    row = {"id": record.id, "name": name, "number": -record.run_number, "value": result}
-    db.dialect.insert_new(conn, _INSERT.format(now=db.dialect.callers_now(db)), row | db.now_params())
-
-
-def replace_write(conn: Connection, record: Claimed, name: str, result: str) -> None:
-    """Note that a write was made again. Like `add_write`, this doesn't check the attempt's claim."""
-    conn.execute(
-        text(f"UPDATE rowlock_step SET value = :value WHERE job_id = :id AND name = :name AND kind = '{PUBLISHED}'"),
-        {"id": record.id, "name": name, "value": result},
-    )
+def forget(conn: Connection, id: int, names: Sequence[str]) -> None:
+    """Delete these notes of a job."""
+    for name in names:
+        conn.execute(schema.step.delete().where(_s.job_id == id, _s.name == name, IS_NOTE))
 
 
 def writes(conn: Connection, record: Claimed) -> dict[str, str]:

@@ -87,7 +87,7 @@ class Claimed(NamedTuple):
     leased_at: float = float("-inf")
     """A time of `lease_clock` after the claim's waits for locks, and before the lease began."""
     has_steps: bool = False
-    """Whether an earlier attempt has saved a step."""
+    """Whether an earlier attempt has saved a step, or a write before its first step."""
     batch_id: int | None = None
     run_number: int = 1
     nonce: str | bytes | None = None

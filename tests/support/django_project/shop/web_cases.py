@@ -11,8 +11,8 @@ from django.db import connection
 from django.test import TestCase
 from django.urls import reverse
 
-from rowlock.admin.filters import checked_id
 from rowlock.django import app
+from rowlock.django.result_ids import job_id_of
 from rowlock.django.testing import drain
 from shop import tasks
 
@@ -22,7 +22,7 @@ LIST = "/admin/rowlock/job/"
 class Permissions(TestCase):  # contract: G3, G6
     def setUp(self):
         self.result_id = tasks.echo.enqueue("private-argument").id
-        self.id = checked_id(self.result_id)
+        self.id = job_id_of(self.result_id)
         self.page = f"/ops/jobs/jobs/{self.id}"
         self.user = User.objects.create(username="ann", is_staff=True)
         self.client.force_login(self.user)
@@ -91,7 +91,7 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertContains(self.client.get("/ops/jobs/workers"), "<code>manage.py rowlock run</code>")
         id = tasks.fail.enqueue().id
         drain(allow_failures=True)
-        self.assertContains(self.client.get(f"/ops/jobs/jobs/{checked_id(id)}"), "<code>OPTIONS[&#34;ERRORS&#34;]")
+        self.assertContains(self.client.get(f"/ops/jobs/jobs/{job_id_of(id)}"), "<code>OPTIONS[&#34;ERRORS&#34;]")
 
     def test_dashboard_follows_the_admin_site(self):
         self.grant("view_job")

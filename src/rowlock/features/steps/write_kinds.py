@@ -1,0 +1,154 @@
+"""Describe an enqueue, a signal and a cancel for `writes.py`: which are equal, and whether one has committed.
+
+Rowlock doesn't learn how a caller's transaction ends, so it looks for the write's rows. If in doubt, it counts the
+write as rolled back. A later attempt then repeats it, whereas the opposite mistake would drop it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from sqlalchemy import select
+from sqlalchemy.engine import Connection
+
+from rowlock.features.steps.writes import Repeatable, once, writes_of
+from rowlock.model.attempts.settlement import State
+from rowlock.model.helpers.batched import batched
+from rowlock.model.jobs.enqueue_options import Enqueued
+from rowlock.model.jobs.job import Call
+from rowlock.store import schema
+from rowlock.store.admin.bulk import BulkResult
+from rowlock.store.admin.records import Filter
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.operation import Operation
+from rowlock.store.jobs import transitions
+from rowlock.store.sql_context import database_now
+from rowlock.store.sql_text import as_str
+from rowlock.worker.attempts.stray_tasks import current
+
+CLOCK_SLACK = timedelta(seconds=1)
+"""How much the times of one signal may differ between the host and the database, through rounding and latency."""
+_job = schema.job.c
+
+
+class _Trace(NamedTuple):
+    """What identifies a call in the database. A kept write must not keep its payloads."""
+
+    names: Sequence[str]
+    payload_hash: int
+    debounce_key: str | None
+
+
+def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[Enqueued]]) -> Operation[list[Enqueued]]:
+    """`once` for an enqueue."""
+    if (attempt := current.get()) is None:
+        return enqueue
+    job = calls[-1].job
+    traces = [_trace_of(call) for call in calls]
+
+    def is_visible(results: list[Enqueued], conn: Connection) -> bool:
+        # The calls commit together, so check one, and prefer one that has written something.
+        pairs = zip(traces, results, strict=True)
+        return _is_stored(conn, db, *max(pairs, key=lambda pair: (pair[1].created, bool(pair[0].debounce_key))))
+
+    write = Repeatable[list[Enqueued]](
+        [f"enqueued {name!r}" for name in job._definition.names],
+        (_content_of(call, is_named=call.job is not job) for call in calls),
+        list[Enqueued],
+        enqueue,
+        is_visible,
+        is_harmless=all(map(_is_deduplicated, calls)),
+        # The digest would give away arguments that the job erases.
+        has_all_content=not any(call.job.drop_arguments for call in calls),
+        is_void=lambda results: all((db.name, it.id) in writes_of(attempt).cancelled for it in results),
+    )
+    return once(db, write)
+
+
+def _trace_of(call: Call) -> _Trace:
+    request = call._request
+    return _Trace(call.job._definition.names, hash(request.payload), request.key if request.debounce_ms else None)
+
+
+def _is_stored(conn: Connection, db: Database, call: _Trace, result: Enqueued) -> bool:
+    """Return whether a call has committed. Its id alone proves nothing, because SQLite reuses it after a rollback."""
+    if call.debounce_key is not None:  # first, because a worker may be moving the call to its job
+        waiting = (it for feature in db.features for it in feature.waiting_payloads(conn, db, call.debounce_key))
+        if call.payload_hash in map(hash, waiting):
+            return True
+    payload = conn.scalar(select(_job.payload).where(_job.id == result.id, _job.job.in_(call.names)))
+    if payload is None:
+        return False
+    is_duplicate = not result.created and call.debounce_key is None
+    return is_duplicate or not payload or hash(as_str(payload)) == call.payload_hash  # `drop_arguments` empties it
+
+
+def _content_of(call: Call, *, is_named: bool) -> object:
+    request = call._request
+    payload = None if call.job.drop_arguments else request.payload
+    return call.job.name if is_named else None, request.key, payload, request.batch and request.batch.id
+
+
+def _is_deduplicated(call: Call) -> bool:
+    """Return whether `dedupe_for` keeps this call from running twice. An adapter's key is new in each call."""
+    request = call._request
+    return bool(request.key and call.job.dedupe_for and not (request.has_new_key or request.debounce_ms))
+
+
+def signal_once(
+    db: Database,
+    labels: Sequence[str],
+    receiver: str | int,
+    name: str,
+    value: str,
+    dedupe: str | None,
+    send: Operation[int],
+) -> Operation[int]:
+    """`once` for a signal to the job with this key or id. The operation returns the job's id."""
+    began_at = db.clock.host_now()
+    value_hash = hash(value)
+
+    def is_visible(job_id: int, conn: Connection) -> bool:
+        # The signal's id would take a read on the caller's connection, whose role may only insert.
+        since = database_now(conn, db) - (db.clock.host_now() - began_at) - CLOCK_SLACK
+        signal = schema.signal.c
+        values = select(signal.value).where(signal.job_id == job_id, signal.name == name, signal.sent_at >= since)
+        return any(hash(as_str(it)) == value_hash for it in conn.scalars(values).all())
+
+    labels = [f"made a change ({label})" for label in labels]
+    return once(db, Repeatable(labels, (receiver, value, dedupe), int, send, is_visible, is_harmless=bool(dedupe)))
+
+
+def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], cancel: Operation[Any]) -> Operation[Any]:
+    """`once` for a cancel. Its result is the state of the job with this id, or else a `BulkResult`."""
+    if (attempt := current.get()) is None:
+        return cancel
+
+    def ids_of(result: Any) -> Sequence[int]:
+        return [jobs] if isinstance(jobs, int) else result.ids
+
+    def operation() -> Operation[Any]:
+        result = yield from cancel
+        writes_of(attempt).cancelled.update((db.name, id) for id in ids_of(result))
+        return result
+
+    def is_visible(result: Any, conn: Connection) -> bool:
+        is_spared = (
+            _job.state.not_in([State.CANCELLED.value, State.SUCCEEDED.value])
+            & (_job.compensation.is_(None) | _job.compensation.not_in([it.value for it in transitions.GIVEN_UP]))
+            & ~select(1).where(schema.cancel.c.job_id == _job.id).exists()
+        )
+        parts = batched(ids_of(result), db.dialect.max_batch)
+        return not any(conn.scalar(select(1).where(_job.id.in_(part), is_spared).limit(1)) for part in parts)
+
+    labels = ["made a change (jobs.cancel)"]
+    if isinstance(jobs, int):
+        content = [jobs, *options]
+    else:
+        if jobs.job_names:
+            labels = [f"made a change (jobs.cancel of {name!r})" for name in jobs.job_names]
+        values = sorted((jobs.without("job") if jobs.job_names else jobs).values.items())
+        content = [values, jobs.phase or jobs.state, jobs.ids, jobs.search and jobs.search.words, *options]
+    return once(db, Repeatable(labels, content, State | BulkResult, operation(), is_visible))
