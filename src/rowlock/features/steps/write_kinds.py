@@ -53,7 +53,10 @@ def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[En
         pairs = zip(traces, results, strict=True)
         return _is_stored(conn, db, *max(pairs, key=lambda pair: (pair[1].created, bool(pair[0].debounce_key))))
 
-    write = Repeatable[list[Enqueued]](
+    def is_cancelled(results: list[Enqueued]) -> bool:
+        return all((db.name, it.id) in writes_of(attempt).cancelled for it in results)
+
+    write = Repeatable(
         [f"enqueued {name!r}" for name in job._definition.names],
         (_content_of(call, is_named=call.job is not job) for call in calls),
         list[Enqueued],
@@ -62,7 +65,7 @@ def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[En
         is_harmless=all(map(_is_deduplicated, calls)),
         # The digest would give away arguments that the job erases.
         has_all_content=not any(call.job.drop_arguments for call in calls),
-        is_void=lambda results: all((db.name, it.id) in writes_of(attempt).cancelled for it in results),
+        is_void=is_cancelled,
     )
     return once(db, write)
 
