@@ -60,6 +60,7 @@ PRIVATE = {
     "uvicorn.protocols.http.h11_impl:H11Protocol": "cycle loop on_response_complete transport",
     "uvicorn.protocols.http.h11_impl:RequestResponseCycle": "more_body response_started",
     # Python
+    "asyncio:Task": "_asyncio_awaited_by",
     "atexit": "_run_exitfuncs",
     "threading:Thread": "_target",
     "weakref:finalize": "_registry",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ import pytest
 import uvloop
 from asgiref.sync import SyncToAsync, sync_to_async
 
-from rowlock import App
+from rowlock import App, Context, Retry
 from rowlock.errors import StartRefused
 from rowlock.model.attempts.stop import StopLevel
 from rowlock.worker.attempts.stray_tasks import current
@@ -346,8 +347,8 @@ async def test_a_success_does_not_wait_for_the_calls_of_a_task_that_runs_on(stoc
 
 
 @only_logic
-@pytest.mark.parametrize("end", ["fails", "cancels the task"])
-async def test_a_tasks_call_keeps_the_lock_if_the_job_gives_up_on_it(stock: Stock, end: str) -> None:
+@pytest.mark.parametrize("end", ["fails", "succeeds"])
+async def test_a_tasks_call_keeps_the_lock_if_the_job_cancels_the_task(stock: Stock, end: str) -> None:
     # contract: R3
     tasks: list[asyncio.Task[None]] = []
 
@@ -355,12 +356,146 @@ async def test_a_tasks_call_keeps_the_lock_if_the_job_gives_up_on_it(stock: Stoc
     async def load(name: str) -> None:
         tasks.append(asyncio.create_task(asyncio.to_thread(stock.load, name, times_out=False)))
         await wait_until_async(lambda: f"start {name}" in stock.steps)
+        tasks[-1].cancel()
         if end == "fails":
             raise KeyError
-        tasks[-1].cancel()
 
     load.enqueue_many(["first", "second"])
     async with stock.worker():
         await wait_until_async(lambda: stock.steps)
         await stock.assert_only_first_has_started()
         await stock.assert_second_follows()
+
+
+def run_eagerly(main: Any) -> None:
+    with asyncio.Runner() as runner:
+        runner.get_loop().set_task_factory(asyncio.eager_task_factory)
+        runner.run(main)
+
+
+all_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run, run_eagerly], ids=["asyncio", "uvloop", "eager"])
+
+
+class Client:
+    """A shared client. Its first request starts a task that reads all replies, with a blocking call."""
+
+    def __init__(self) -> None:
+        self.wire = queue.SimpleQueue[asyncio.Future[None] | None]()
+        self.reader: asyncio.Task[None] | None = None
+        self.reads = 0
+
+    def receive(self) -> asyncio.Future[None] | None:
+        self.reads += 1
+        return self.wire.get()
+
+    async def read(self) -> None:
+        while reply := await asyncio.to_thread(self.receive):
+            reply.set_result(None)
+
+    async def request(self) -> None:
+        self.reader = self.reader or asyncio.create_task(self.read())
+        self.wire.put(reply := asyncio.get_running_loop().create_future())
+        await reply
+        await wait_until_async(lambda: self.reads > 1)
+
+
+@only_logic
+@all_loops
+@pytest.mark.parametrize("end", ["fails", "retries", "times out", "sleeps"])
+def test_no_attempt_waits_for_a_shared_reader(stock: Stock, end: str, run: Callable[..., None]) -> None:
+    # contract: R3
+    client = Client()
+
+    @stock.jobs.job(name="sync", max_attempts=2, timeout=60, lock="stock")
+    async def sync(ctx: Context, name: str) -> None:
+        await asyncio.gather(client.request())
+        if name == "second":
+            return
+        if end == "sleeps":
+            await ctx.asleep("pause", 0.05)
+        elif ctx.attempt == 1:
+            if end == "times out":
+                time_out()
+                await asyncio.Event().wait()
+            raise Retry if end == "retries" else ConnectionError
+
+    async def serve() -> None:
+        async with stock.worker():
+            try:
+                assert [(await stock.ended(job)).state for job in jobs] == ["succeeded", "succeeded"]
+            finally:
+                client.wire.put(None)
+
+    jobs = sync.enqueue_many(["first", "second"])
+    run(serve())
+
+
+@only_logic
+async def test_a_success_does_not_wait_for_a_task_that_it_has_only_watched(stock: Stock) -> None:
+    # contract: R3
+    tasks: list[asyncio.Task[None]] = []
+
+    @stock.jobs.job(name="track", max_attempts=1, timeout=60, lock="stock")
+    async def track() -> None:
+        tasks.append(asyncio.create_task(asyncio.to_thread(stock.load, "first", times_out=False)))
+        reply = asyncio.ensure_future(wait_until_async(lambda: stock.steps))
+        await asyncio.wait([reply, *tasks], return_when=asyncio.FIRST_COMPLETED)
+
+    async with stock.worker():
+        assert (await stock.ended(track.enqueue())).state == "succeeded"
+        assert stock.steps == ["start first"]
+        stock.may_end.set()
+        await asyncio.wait(tasks)
+
+
+@only_logic
+@all_loops
+@pytest.mark.parametrize("way", ["gather", "nested", "shield", "wait", "wait_for", "task group", "cycle"])
+def test_a_call_that_the_job_was_awaiting_keeps_the_lock(stock: Stock, way: str, run: Callable[..., None]) -> None:
+    # contract: R3
+    coroutine_ends: list[str] = []
+
+    async def write() -> None:
+        await asyncio.to_thread(stock.load, "first", times_out=False)
+
+    async def fail() -> None:
+        await asyncio.sleep(0)  # an eager task would otherwise fail before the handler awaits anything
+        await wait_until_async(lambda: stock.steps)
+        raise ConnectionError
+
+    async def nested() -> None:
+        await asyncio.gather(asyncio.create_task(write()))
+
+    async def watch(handler: Any) -> None:
+        await asyncio.wait([handler, asyncio.create_task(write())])
+
+    async def in_a_group() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(write())
+            group.create_task(fail())
+
+    ways: dict[str, Callable[[], Any]] = {
+        "gather": lambda: asyncio.gather(fail(), write()),
+        "nested": lambda: asyncio.gather(nested(), fail()),
+        "shield": lambda: asyncio.shield(asyncio.to_thread(stock.load, "first")),
+        "wait": lambda: asyncio.wait([asyncio.create_task(asyncio.to_thread(stock.load, "first"))]),
+        "wait_for": lambda: asyncio.wait_for(asyncio.shield(asyncio.to_thread(stock.load, "first")), 60),
+        "task group": in_a_group,
+        "cycle": lambda: asyncio.gather(watch(asyncio.current_task()), fail()),
+    }
+
+    @stock.jobs.job(name="load", max_attempts=1, timeout=60, lock="stock")
+    async def load(name: str) -> None:
+        try:
+            await (ways[way]() if name == "first" else asyncio.to_thread(stock.load, name))
+        finally:
+            coroutine_ends.append(name)
+
+    async def serve() -> None:
+        async with stock.worker():
+            await wait_until_async(lambda: coroutine_ends)
+            await stock.assert_only_first_has_started()
+            await stock.assert_second_follows()
+
+    load.enqueue_many(["first", "second"])
+    run(serve())

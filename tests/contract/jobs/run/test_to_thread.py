@@ -72,7 +72,10 @@ def test_no_retry_and_no_job_with_its_lock_runs_beside_a_call(bank: Bank, dialec
         if end in {"wait_for", "retry"} and not bank.answers.is_set():
             call = asyncio.ensure_future(asyncio.to_thread(bank.call, is_slow=False))
             await wait_until_async(lambda: bank.calls)  # a call that is cancelled before its start never runs
-            return Retry() if end == "retry" else await asyncio.wait_for(call, 0)
+            if end == "wait_for":
+                await asyncio.wait_for(call, 0)
+            call.cancel()
+            return Retry()
         with suppress(*[asyncio.CancelledError] * (end == "swallowed")):
             await asyncio.to_thread(bank.call)
         return None
