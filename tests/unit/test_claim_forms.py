@@ -175,9 +175,9 @@ def test_a_value_has_one_canonical_string(value: object, text: str) -> None:
     assert type(key) is str
 
 
-def test_a_null_column_gives_no_lock_key() -> None:
+def test_a_null_or_an_empty_column_is_part_of_the_lock_key() -> None:
     # contract: C6
-    assert AdvisoryLock("{a}-{b}")._render(["x", None]) is None
+    assert AdvisoryLock("{a}-{b}")._render(["x", None]) == "x-None"
     assert AdvisoryLock("one for all")._render([]) == "one for all"
     assert AdvisoryLock("{a}")._render([""]) == ""
 

@@ -61,6 +61,39 @@ def test_a_key_is_exclusive_across_tables(app_factory: Make, jobs: JobGroup, eng
             begun[record].wait()
 
 
+@pytest.mark.sql
+def test_a_row_has_no_key_only_if_all_its_columns_are_null(app_factory: Make, engine: sa.Engine) -> None:
+    # contract: C6
+    begun, go_on = Signals(), Signals()
+    columns = sa.Column("name", sa.String(9)), sa.Column("account", sa.Integer), sa.Column("region", sa.String(9))
+    stock = sa.Table("stock", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), *columns)
+    stock.create(engine)
+    app = app_factory()
+
+    @app.subscribe(QueueTable(stock, id="id", claim=AdvisoryLock("stock-{account}-{region}")), workers=6)
+    def count(row: dict[str, Any]) -> None:
+        begun[row["name"]].set()
+        go_on[row["name"]].wait()
+
+    def add(*rows: tuple[str, int | None, str | None]) -> None:
+        with engine.begin() as connection:
+            for name, account, region in rows:
+                count.insert(connection=connection, name=name, account=account, region=region)
+
+    others = [("guest", None, None), ("visitor", None, None), ("west", 7, "west"), ("other", 8, None)]
+    with app.worker_thread():
+        add(("first", 7, None))
+        begun["first"].wait()
+        add(("second", 7, None), *others)
+        for name, _, _ in others:
+            begun[name].wait()
+        has_overlapped = begun["second"].is_set
+        for name in "first", "second", *(row[0] for row in others):
+            go_on[name].set()
+        begun["second"].wait()
+    assert not has_overlapped
+
+
 def insert(engine: sa.Engine, table: sa.Table, *accounts: int) -> None:
     with engine.begin() as connection:
         connection.execute(sa.insert(table), [{"account": account} for account in accounts])

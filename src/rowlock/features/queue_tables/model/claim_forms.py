@@ -74,7 +74,7 @@ class AdvisoryLock:
 
     `template` is the key with columns in braces, for example "accounts-{account}". Write a brace itself as `{{` or
     `}}`. Without a column, all rows have the same key. 1..1,024 bytes, without formats, conversions and attributes.
-    Raises `DeclarationError`.
+    A row has no key if all of these columns are NULL. Raises `DeclarationError`.
 
     Examples:
         ```python
@@ -103,13 +103,11 @@ class AdvisoryLock:
     def __repr__(self) -> str:
         return f"AdvisoryLock({self.template!r})"
 
-    def _render(self, values: Sequence[object]) -> str | None:
-        """Return the lock key for these values of the columns in `_fields`, or None if one of them is NULL.
+    def _render(self, values: Sequence[object]) -> str:
+        """Return the lock key for these values of the columns in `_fields`.
 
         Equal values always share a key, whatever their time zone or the zeros after their decimal point.
         """
-        if any(value is None for value in values):
-            return None
         by_name = dict(zip(self._fields, map(_format_key_value, values), strict=True))
         texts = [by_name[name] for name in self._names]
         return "".join(literal + text for literal, text in zip(self._literals, [*texts, ""], strict=True))
