@@ -85,6 +85,13 @@ def test_a_queues_time_to_live_is_refused(named, options: dict[str, object]) -> 
         named({"task_queues": [Queue("celery"), Queue("codes", **options)]})
 
 
+def test_a_single_active_consumer_is_refused_unless_it_is_off(named) -> None:
+    # contract: Y6
+    assert named({"task_queues": [Queue("celery", queue_arguments={"x-single-active-consumer": False})]}) == []
+    with pytest.raises(DeclarationError, match=r"'ledger' has x-single-active-consumer.*set one lock"):
+        named({"task_queues": [Queue("celery"), Queue("ledger", queue_arguments={"x-single-active-consumer": True})]})
+
+
 @pytest.mark.parametrize(
     ("name", "namespace"), [("CELERY_WORKER_POOL_RESTARTS", "CELERY"), ("CELERYD_POOL_RESTARTS", None)]
 )

@@ -37,8 +37,8 @@ def stuck_chords(celery: Any, app: App, database: str) -> Iterator[Problem]:
                 yield Problem(
                     ProblemKind.STUCK_WAIT,
                     f"A chord can't end, because its task {member.id} has no result and no job",
-                    "The task may have `ignore_result`, or it was cancelled or never sent. Fix that, and cancel the "
-                    f"chord's check with `celery.control.revoke({id!r})`.",
+                    "The task was cancelled or never sent, or its result is gone. Cancel the chord's check with "
+                    f"`celery.control.revoke({id!r})`.",
                     ("jobs", "list", "--search", member.id),
                     count=1,
                     job=UNLOCK,

@@ -27,7 +27,7 @@ _BY_GROUP = {
         default_queue_type default_exchange default_exchange_type default_routing_key default_delivery_mode
         default_priority default_rate_limit inherit_parent_priority queue_max_priority""",
     "task_queues.": """name alias routing_key bindings durable no_declare max_priority queue_arguments x-max-priority
-        x-queue-type message_ttl x-message-ttl exchange=direct exchange=topic""",
+        x-queue-type message_ttl x-message-ttl x-single-active-consumer exchange=direct exchange=topic""",
     "worker_": """pool pool_putlocks concurrency autoscaler consumer timer timer_precision direct lost_wait state_db
         max_tasks_per_child max_memory_per_child proc_alive_timeout soft_shutdown_timeout enable_soft_shutdown_on_idle
         prefetch_multiplier disable_prefetch enable_prefetch_count_reduction eta_task_limit detect_quorum_queues

@@ -6,7 +6,7 @@ import re
 
 import pytest
 import sqlalchemy as sa
-from celery import chord
+from celery import chord, group
 from celery.backends.database.models import ResultModelBase
 
 from rowlock import SafeError, current_context
@@ -215,12 +215,78 @@ def test_the_status_reports_only_a_chord_that_cant_end(shop: Shop, kit):
         chord([part.si(), member], part.si()).delay()
     assert stuck() == []
     assert not shop.app.jobs.failures(retrying=True)  # a check that finds unfinished members is no failure
-    ignored = part.si().set(ignore_result=True, task_id="the-ignored")
-    chord([part.si(), ignored], part.si().set(argsrepr="(hidden)")).delay()
+    chord([part.si().set(task_id="the-lost"), later()], part.si().set(argsrepr="(hidden)")).delay()
+    kit.drain()
+    shop.celery.AsyncResult("the-lost").forget()
     [problem] = stuck()
-    assert problem.summary == "A chord can't end, because its task the-ignored has no result and no job"
+    assert problem.summary == "A chord can't end, because its task the-lost has no result and no job"
     shop.celery.control.revoke(re.findall(r"revoke\('(.*)'\)", problem.advice))
     assert stuck() == []
+
+
+@on_sqlite
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(
+    "place", ["member", "option", "retried", "replaced", "first", "last", "nested", "nested chain", "group"]
+)
+def test_a_chord_ends_although_a_member_ignores_its_result(shop: Shop, kit, place: str, fails: bool):
+    # contract: Y2
+    @shop.task()
+    def count(*_):
+        return 1
+
+    @shop.task(bind=True, ignore_result=place != "option")
+    def resize(self):
+        if place == "retried" and not self.request.retries:
+            raise self.retry(countdown=1)
+        if fails:
+            raise ValueError
+        return 1
+
+    @shop.task(bind=True, ignore_result=True)
+    def replaced(self):
+        return self.replace(resize.si())
+
+    @shop.task()
+    def finish(results):
+        return sum(results)
+
+    members = {
+        "option": resize.si().set(ignore_result=True),
+        "replaced": replaced.si(),
+        "first": resize.si() | count.si(),
+        "last": count.si() | resize.si(),
+        "nested": resize.si() | group(count.si(), count.si()) | count.si(),
+        "nested chain": resize.si() | group(count.si(), count.si()) | count.si() | count.si(),
+    }
+    header = [count.si(), members.get(place, resize.si())]
+    result = (group(header) | finish.s() if place == "group" else chord(header, finish.s())).delay()
+    for _ in range(5):
+        kit.drain()
+        kit.advance(2)
+    assert (result.state, None if fails else result.result) == (("FAILURE", None) if fails else ("SUCCESS", 2))
+
+
+@on_sqlite
+def test_an_ignored_result_outside_of_a_chords_header_is_not_stored(shop: Shop, kit):
+    # contract: Y2
+    ran = []
+
+    @shop.task()
+    def count(*_):
+        return 1
+
+    @shop.task(bind=True, ignore_result=True)
+    def quiet(self):
+        ran.append(self.request.id)
+        return "private"
+
+    for canvas in quiet.si(), group([quiet.si()]), quiet.si() | count.si(), chord([count.si(), count.si()], quiet.si()):
+        canvas.delay()
+    for _ in range(3):
+        kit.drain()
+        kit.advance(2)
+    assert [shop.celery.AsyncResult(id).state for id in ran] == ["PENDING"] * 4
 
 
 def test_a_message_can_have_megabytes(shop: Shop, kit):

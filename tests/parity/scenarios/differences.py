@@ -46,13 +46,12 @@ def part():
     note("part")
 
 
-@scenario(["PENDING", False], on_rowlock=["PENDING", True])
-def a_chord_that_cant_end_is_reported():
-    """With results in a database, a member without a result stops its chord on any broker."""
-    result = chord([part.si(), part.si()], call_bank.si()).apply_async(max_retries=300, interval=0.1)
-    until(lambda: len(notes()) == 2)
-    is_reported = reported("A chord can't end")
-    return [result.state, is_reported]
+@scenario(2, on_rowlock=3)
+def a_chord_ends_although_its_members_ignore_their_results():
+    """With results in a database, such a chord waits forever on another broker."""
+    chord([part.si(), part.si()], part.si()).apply_async(max_retries=300, interval=0.1)
+    until(lambda: len(notes()) == (3 if app else 2))
+    return len(notes())
 
 
 @scenario(["NotRegistered", False], on_rowlock=["PENDING", True], slow=True)
