@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
@@ -203,6 +204,30 @@ def advice_at_start(app: App, caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 # contract: V5
+@pytest.mark.new_database
+@pytest.mark.parametrize(("schema", "transactional"), [("public", True), ("public", False), ("a", True)])
+def test_only_the_main_schema_with_a_transactional_job_refuses_the_start(
+    app_factory: Callable[..., App],
+    database: Database,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    schema: str,
+    transactional: bool,
+) -> None:
+    def commit_problem(_catalog: object, _conn: object, _db: object, schemas: list[Any]) -> str | None:
+        return "Citus isn't set up, so run: it" if schema in [each.schema for each in schemas] else None
+
+    app = app_factory(settings={"database": {"default": {"url": database.url, "schema": "public", "schemas": ["a"]}}})
+    app.job(name="ping", max_attempts=1, timeout=30, transactional=transactional)(nothing)
+    monkeypatch.setattr(type(app.databases["default"].dialect.catalog), "commit_problem", commit_problem)
+    if (schema, transactional) == ("public", True):
+        with pytest.raises(StartRefused, match="Citus isn't set up"):
+            app.run_burst()
+    else:
+        assert advice_at_start(app, caplog) == ["it"]
+
+
+# contract: V5
 @CLUSTER
 @pytest.mark.new_database
 def test_the_start_prints_the_statements_that_are_missing(
@@ -226,7 +251,7 @@ def test_the_start_prints_the_statements_that_are_missing(
 # contract: V5
 @CLUSTER
 @pytest.mark.new_database
-def test_a_role_that_cannot_insert_into_rowlock_meta_is_warned(
+def test_a_role_that_cannot_insert_into_rowlock_meta_runs_no_transactional_job(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     url, role = database.parsed, f"{database.parsed.database}_role"
@@ -240,10 +265,11 @@ def test_a_role_that_cannot_insert_into_rowlock_meta_is_warned(
     try:
         app = app_factory(migrate=False, url=plain(url.set(username=role, password="secret")))
         ping = app.job(name="ping", max_attempts=1, timeout=30, transactional=True)(nothing)
-        for advice in ([f"GRANT INSERT ON public.rowlock_meta TO {role};"], []):
-            id_ = ping.enqueue().id
-            assert (advice_at_start(app, caplog), app.jobs.get(id_).state) == (advice, "succeeded")
-            citus.run(url, "SELECT 1", *advice)
+        id_ = ping.enqueue().id
+        with pytest.raises(StartRefused, match=f"run: GRANT INSERT ON public.rowlock_meta TO {role};") as refusal:
+            app.run_burst()
+        citus.run(url, str(refusal.value).partition(" run: ")[2])
+        assert (advice_at_start(app, caplog), app.jobs.get(id_).state) == ([], "succeeded")
     finally:
         citus.run(url, f"DROP OWNED BY {role}", f"DROP ROLE {role}")
 
