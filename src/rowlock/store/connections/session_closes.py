@@ -54,14 +54,17 @@ def watch(session: Session) -> None:
 
 def unwatch(session: Session) -> None:
     """Undo `watch`, because the session's transaction has ended."""
-    _unwrap(async_session_of(session) or session, "close")
-    if _listeners.get(session) is None:
+    _unwrap(session, "close")
+    if _listeners.get(session) is None:  # a listener needs `current` also after a commit
+        _unwrap(async_session_of(session) or session, "close")
         _unwrap(session, "_close_impl")
 
 
 def listen(session: Session, listener: Callable[[Session], None]) -> None:
     """Call `listener` before each close drops the session's changes, until `stop_listening`."""
     _listeners[session] = listener
+    if async_session_of(session) is not None:
+        watch(session)
     _wrap_close_impl(session)
 
 
