@@ -13,9 +13,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import AdvisoryLock, App, Archive, Context, Dead, Lease, Lifecycle, QueueTable, Retry, RowLock, Ttl
-from rowlock.errors import StartRefused
+from rowlock.errors import ArgumentError, StartRefused
 from rowlock.testing import TestApp
 from support import own, pooler, session_defaults
 from support.cli import commands
@@ -32,7 +33,9 @@ from support.zones import (
     WEST,
     ZONED,
     ZONELESS,
+    AwareOnly,
     Kind,
+    NaiveOnly,
     Unchanged,
     engine_in,
     instant,
@@ -246,10 +249,57 @@ def test_insert_leaves_the_callers_zone_to_other_columns(app_factory: Factory, u
     with engine_in(zone, utc.engine.url).begin() as conn:
         conn.execute(table.insert())
         send.insert(connection=conn, run_at=WINTER)
-        send.insert(connection=conn, run_at=WINTER.replace(tzinfo=None))
+        with process_in("UTC"):
+            send.insert(connection=conn, run_at=WINTER.replace(tzinfo=None))
     assert times(utc, table.c.run_at) == [WINTER, WINTER]
     created = times(utc, table.c.created_at)
     assert created[-1] - created[0] < 10 * MINUTE
+
+
+@pytest.mark.parametrize("kind", [ZONED, ZONELESS, AwareOnly, NaiveOnly, Unchanged])
+@pytest.mark.parametrize("machine", [WEST, "Europe/London"])
+async def test_insert_refuses_a_naive_time_outside_of_utc(
+    app_factory: Factory, migrated_database: Database, utc: sa.Connection, kind: Any, machine: str
+) -> None:
+    # contract: Q13
+    table = mail_table("mail", kind)
+    table.append_column(sa.Column("typed_at", ZONELESS))
+    table.create(utc)
+    naive = WINTER.replace(tzinfo=None)
+
+    @app_factory().subscribe(queue_of(table))
+    def send() -> None: ...
+
+    with process_in(machine):
+        async with create_async_engine(migrated_database.async_url, poolclass=sa.NullPool).begin() as async_conn:
+            with pytest.raises(ArgumentError, match="'run_at' has no time zone"):
+                await send.ainsert(connection=async_conn, run_at=naive)
+        with engine_in("UTC", utc.engine.url).begin() as conn:
+            with pytest.raises(ArgumentError, match="'run_at' has no time zone"):
+                send.insert(connection=conn, run_at=naive)
+            send.insert(connection=conn, run_at=WINTER, typed_at=naive)
+    assert times(utc, table.c.run_at) == [WINTER]
+
+
+class FromLocalTime(sa.TypeDecorator[datetime]):
+    impl = sa.DateTime(timezone=True)
+    cache_ok = True
+
+    def process_bind_param(self, value: Any, dialect: sa.Dialect) -> Any:
+        return value and value.astimezone(UTC)
+
+
+def test_insert_takes_a_naive_time_that_the_columns_type_converts(app_factory: Factory, utc: sa.Connection) -> None:
+    # contract: Q13
+    table = mail_table("mail", FromLocalTime)
+    table.create(utc)
+
+    @app_factory().subscribe(queue_of(table))
+    def send() -> None: ...
+
+    with process_in(WEST), engine_in("UTC", utc.engine.url).begin() as conn:
+        send.insert(connection=conn, run_at=local(WINTER, WEST))
+    assert times(utc, table.c.run_at) == [WINTER]
 
 
 @on_servers
