@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 import socket
 import traceback
@@ -28,6 +29,8 @@ pytestmark = [
     pytest.mark.rest,
     pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S6: SQLite has no password"),
 ]
+REASON = r"rl_nobody|Plugin '\w+' is not loaded"
+"""The server's refusal. MySQL picks a random login method for an unknown user, and may lack its plugin."""
 SECRET = secrets.token_hex(12)
 ENGINES = [(dialect, driver) for dialect, names in DRIVERS.items() if dialect != "sqlite" for driver in names]
 
@@ -126,7 +129,7 @@ async def test_the_traceback_and_the_callers_variables_stay(database: Database, 
         await view("the order")
     await app.aclose()
     cause = failure.value.__cause__
-    assert "rl_nobody" in str(cause)
+    assert re.search(REASON, str(cause))
     assert any(name in "".join(traceback.format_exception(cause)) for name in ("psycopg/", "asyncpg/", "my"))
     assert "view: order" in places_of("the order", failure.value)
     assert "charge: card" in places_of("the card", handled[0])
@@ -139,9 +142,10 @@ def test_djangos_password_is_not_sent(
 ) -> None:
     # contract: S6
     monkeypatch.setenv("SHOP_SECRET", SECRET)
+    monkeypatch.setenv("SHOP_REASON", REASON)
     Site(tmp_path, stranger(database), driver).run(
         """
-        import asyncio, os
+        import asyncio, os, re
         from support.trackers import places_of
 
         calls = {
@@ -155,7 +159,7 @@ def test_djangos_password_is_not_sent(
             try:
                 call()
             except Exception as error:
-                assert "rl_nobody" in str(error), error
+                assert re.search(os.environ["SHOP_REASON"], str(error)), error
                 assert not (places := places_of(os.environ["SHOP_SECRET"], error)), (name, places)
             else:
                 raise AssertionError(name)
