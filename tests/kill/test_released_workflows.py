@@ -126,6 +126,7 @@ def sleeper(ctx: Context, receiver: int) -> None:
     alarm.signal(vote, 1, id=receiver)
     app.jobs.cancel(job="alarm", key="watch")
     alarm.using(key="watch", delay="9d").enqueue()
+    ctx.patched("express")
     ctx.sleep("delivery", "1h")
     payout.enqueue("the new worker")
     ctx.step("ship", hold, "ship", ctx)

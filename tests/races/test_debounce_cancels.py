@@ -140,7 +140,7 @@ def test_a_call_that_the_snapshot_hides_is_dropped_or_raises(drafts: Drafts, dia
     assert drafts.published() == []
 
 
-async def test_an_async_cancel_drops_the_calls_of_an_earlier_name(shop: Shop) -> None:
+async def test_an_async_cancel_takes_an_earlier_name_of_the_job(shop: Shop) -> None:
     @shop.job(name="publish", aliases=["post"])
     def publish() -> None: ...
 

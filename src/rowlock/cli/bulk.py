@@ -321,6 +321,8 @@ def _confirm_and_change(
     counts = {name: each.count for name, each in plans.items() if each.count}
     if verb == "cancel":
         _note_successors(scope, {name: each.ids for name, each in plans.items()}, filter)
+        if filter.is_whole_key and not (counts or scope.has_several):  # the key may still have debounced calls
+            return _change_each_schema(scope, run, limit, participle)
     if counts:
         _confirm(scope, verb, participle, plans, by_ids=False)
 

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Dead, Signal, Snooze
-from rowlock.errors import DatabaseUnavailable, NotFound
+from rowlock.errors import DatabaseUnavailable, InvalidState, NotFound
 from rowlock.features.steps import notes, writes
 from support.databases import Database
 from support.resumed import assert_stops, assert_succeeds
@@ -669,7 +669,7 @@ def test_a_write_stays_saved_however_the_first_step_ends(app: App, end: str) -> 
 
 
 @only_logic
-def test_a_job_that_has_never_begun_a_step_reads_no_notes(shop: Shop, payout: Any, database: Database) -> None:
+def test_a_poller_without_steps_reads_no_notes(shop: Shop, payout: Any, database: Database) -> None:
     sent = []
 
     @shop.job()
@@ -715,18 +715,51 @@ def test_a_cancel_between_steps_spares_the_replacement(shop: Shop, payout: Any, 
 
 
 @only_logic
-def test_an_async_cancel_is_saved_and_one_that_differs_stops_the_job(shop: Shop, payout: Any) -> None:
+def test_a_cancel_that_differs_or_is_refused_stops_no_job(shop: Shop, payout: Any) -> None:
+    ended = payout.enqueue(0).id
+    shop.run(ended)
     first, second = (payout.using(delay="9d").enqueue(order).id for order in (1, 2))
     ids = iter([first, first, second])
 
     @shop.job()
     async def withdraw(ctx: Context) -> None:
-        await shop.t.app.jobs.acancel(next(ids))
+        for id in ended, next(ids):
+            with suppress(InvalidState):
+                await shop.t.app.jobs.acancel(id)
         await ctx.asleep("first", 60)
         await ctx.asleep("second", 60)
 
-    assert_stops(shop, withdraw.enqueue().id, "Before step 'first'", "jobs.cancel", "ctx.transaction")
-    assert [shop.t.jobs.get(id).state for id in (first, second)] == ["cancelled", "pending"]
+    assert_succeeds(shop, withdraw.enqueue().id)
+    assert [shop.t.jobs.get(id).state for id in (ended, first, second)] == ["succeeded", "cancelled", "cancelled"]
+
+
+@pytest.mark.sql
+@pytest.mark.parametrize("has_step", [True, False])
+def test_a_committed_enqueue_is_saved_although_its_job_has_changed(shop: Shop, payout: Any, has_step: bool) -> None:
+    @shop.job()
+    def sale(ctx: Context) -> None:
+        if has_step:
+            ctx.step("charge", list)
+        with shop.engine.begin() as connection:
+            for order in 1, 2:
+                payout.using(connection, key="payout", debounce=1).enqueue(order)
+        ctx.sleep("delivery", 60)
+        ctx.sleep("review", 60)
+
+    assert_succeeds(shop, sale.enqueue().id)
+    assert shop.calls == [2]
+
+
+def test_a_poller_that_enqueues_in_its_transaction_collects_no_notes(shop: Shop, payout: Any) -> None:
+    @shop.job()
+    def poller(ctx: Context) -> Snooze:
+        ctx.step("subscribe", list)
+        with shop.engine.begin() as connection:
+            payout.using(connection).enqueue(7)
+        return Snooze(60)
+
+    shop.run(poller.enqueue().id, 3)
+    assert (shop.calls, shop.count("rowlock_step WHERE number < 0")) == ([7, 7, 7], 0)
 
 
 @pytest.mark.sql

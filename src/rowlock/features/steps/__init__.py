@@ -33,6 +33,7 @@ On the worker's loop, `waker.py` makes waiting jobs due, and `compensator.py` ru
 These must stay true:
 
 1. A step returns its result only after its checkpoint has committed, and every write checks the attempt's claim.
+   Only the notes that prove a caller's commit are added and deleted without that check.
 2. A saved step never runs again, unless an operator asks for that.
 3. New work begins only behind `Gate.go_on`, so a check there comes before any effect.
    A write between steps is no such work, and has its own check in `writes.py`.

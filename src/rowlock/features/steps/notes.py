@@ -27,13 +27,15 @@ STOPPED = '"stopped"'
 FORCED = '"forced"'
 WRITE = "rowlock:write:"
 """The start of the names of the notes that each hold the result of an enqueue, a signal or a cancel."""
+JOINED = "rowlock:joined:"
+"""The start of the names of the notes that commit with such a write in a caller's transaction, and so prove that."""
 
 _s = schema.step.c
 IS_NOTE = (_s.kind == PUBLISHED) & (_s.number < 0)
 IS_NOTE_SQL = f"(kind = '{PUBLISHED}' AND number < 0)"
 _INSERT = (
     "INSERT INTO rowlock_step (job_id, name, kind, number, status, value, started_at, saved_at)"
-    f" VALUES (:id, :name, '{PUBLISHED}', :number, 'done', :value, :at, :at)"
+    f" VALUES (:id, :name, '{PUBLISHED}', :number, 'done', :value, {{now}}, {{now}})"
 )
 
 
@@ -41,13 +43,24 @@ def put(conn: Connection, db: SqlContext, id: int, run_number: int, name: str, v
     """Insert or replace a note. The caller must have checked the attempt's claim."""
     replace = db.dialect.or_update("job_id, name, kind", "number", "value", "saved_at")
     row = {"id": id, "name": name, "number": -run_number, "value": value, "at": db.dialect.to_db(db.clock.host_now())}
-    conn.execute(text(f"{_INSERT} {replace}"), row)
+    conn.execute(text(f"{_INSERT.format(now=':at')} {replace}"), row)
+
+
+def add_joined(conn: Connection, db: SqlContext, record: Claimed, name: str) -> None:
+    """Insert a note on a caller's connection. This doesn't lock the job, whose lease must stay renewable."""
+    row = {"id": record.id, "name": name, "number": -record.run_number, "value": "null"}
+    db.dialect.insert_new(conn, _INSERT.format(now=db.dialect.callers_now(db)), row | db.now_params())
+
+
+def existing(conn: Connection, id: int, names: Sequence[str]) -> Sequence[str]:
+    """Return those of these notes that a job has."""
+    return conn.scalars(select(_s.name).where(_s.job_id == id, _s.name.in_(names), IS_NOTE)).all()
 
 
 def forget(conn: Connection, id: int, names: Sequence[str]) -> None:
-    """Delete these notes of a job."""
-    for name in names:
-        conn.execute(schema.step.delete().where(_s.job_id == id, _s.name == name, IS_NOTE))
+    """Delete these notes of a job. It reads first, because MySQL would wait for one that isn't committed."""
+    for name in existing(conn, id, names):
+        conn.execute(schema.step.delete().where(_s.job_id == id, _s.name == name, _s.kind == PUBLISHED))
 
 
 def writes(conn: Connection, record: Claimed) -> dict[str, str]:

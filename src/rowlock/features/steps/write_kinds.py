@@ -1,22 +1,17 @@
-"""Describe an enqueue, a signal and a cancel for `writes.py`: which are equal, and whether one has committed.
-
-Rowlock doesn't learn how a caller's transaction ends, so it looks for the write's rows. If in doubt, it counts the
-write as rolled back. A later attempt then repeats it, whereas the opposite mistake would drop it.
-"""
+"""Describe an enqueue, a signal and a cancel for `writes.py`: which are equal, and which rows each leaves."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
 from rowlock.features.steps.writes import Repeatable, once, writes_of
 from rowlock.model.attempts.settlement import State
-from rowlock.model.helpers.batched import batched
-from rowlock.model.jobs.enqueue_options import Enqueued
+from rowlock.model.jobs.enqueue_options import NO_ID, Enqueued
 from rowlock.model.jobs.job import Call
 from rowlock.store import schema
 from rowlock.store.admin.bulk import BulkResult
@@ -25,7 +20,6 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import database_now
-from rowlock.store.sql_text import as_str
 from rowlock.worker.attempts.stray_tasks import current
 
 CLOCK_SLACK = timedelta(seconds=1)
@@ -33,25 +27,17 @@ CLOCK_SLACK = timedelta(seconds=1)
 _job = schema.job.c
 
 
-class _Trace(NamedTuple):
-    """What identifies a call in the database. A kept write must not keep its payloads."""
-
-    names: Sequence[str]
-    payload_hash: int
-    debounce_key: str | None
-
-
 def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[Enqueued]]) -> Operation[list[Enqueued]]:
     """`once` for an enqueue."""
     if (attempt := current.get()) is None:
         return enqueue
     job = calls[-1].job
-    traces = [_trace_of(call) for call in calls]
+    names = [call.job._definition.names for call in calls]  # a kept write must not keep its payloads
 
     def is_visible(results: list[Enqueued], conn: Connection) -> bool:
-        # The calls commit together, so check one, and prefer one that has written something.
-        pairs = zip(traces, results, strict=True)
-        return _is_stored(conn, db, *max(pairs, key=lambda pair: (pair[1].created, bool(pair[0].debounce_key))))
+        of_job, result = max(zip(names, results, strict=True), key=lambda pair: pair[1].created)
+        is_it = (_job.id == result.id) & _job.job.in_(of_job)
+        return result.id == NO_ID or conn.scalar(select(1).where(is_it)) is not None
 
     def is_cancelled(results: list[Enqueued]) -> bool:
         return all((db.name, it.id) in writes_of(attempt).cancelled for it in results)
@@ -68,24 +54,6 @@ def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[En
         is_void=is_cancelled,
     )
     return once(db, write)
-
-
-def _trace_of(call: Call) -> _Trace:
-    request = call._request
-    return _Trace(call.job._definition.names, hash(request.payload), request.key if request.debounce_ms else None)
-
-
-def _is_stored(conn: Connection, db: Database, call: _Trace, result: Enqueued) -> bool:
-    """Return whether a call has committed. Its id alone proves nothing, because SQLite reuses it after a rollback."""
-    if call.debounce_key is not None:  # first, because a worker may be moving the call to its job
-        waiting = (it for feature in db.features for it in feature.waiting_payloads(conn, db, call.debounce_key))
-        if call.payload_hash in map(hash, waiting):
-            return True
-    payload = conn.scalar(select(_job.payload).where(_job.id == result.id, _job.job.in_(call.names)))
-    if payload is None:
-        return False
-    is_duplicate = not result.created and call.debounce_key is None
-    return is_duplicate or not payload or hash(as_str(payload)) == call.payload_hash  # `drop_arguments` empties it
 
 
 def _content_of(call: Call, *, is_named: bool) -> object:
@@ -111,21 +79,23 @@ def signal_once(
 ) -> Operation[int]:
     """`once` for a signal to the job with this key or id. The operation returns the job's id."""
     began_at = db.clock.host_now()
-    value_hash = hash(value)
 
     def is_visible(job_id: int, conn: Connection) -> bool:
         # The signal's id would take a read on the caller's connection, whose role may only insert.
         since = database_now(conn, db) - (db.clock.host_now() - began_at) - CLOCK_SLACK
         signal = schema.signal.c
-        values = select(signal.value).where(signal.job_id == job_id, signal.name == name, signal.sent_at >= since)
-        return any(hash(as_str(it)) == value_hash for it in conn.scalars(values).all())
+        is_it = (signal.job_id == job_id) & (signal.name == name) & (signal.sent_at >= since)
+        return conn.scalar(select(1).where(is_it).limit(1)) is not None
 
     labels = [f"made a change ({label})" for label in labels]
     return once(db, Repeatable(labels, (receiver, value, dedupe), int, send, is_visible, is_harmless=bool(dedupe)))
 
 
 def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], cancel: Operation[Any]) -> Operation[Any]:
-    """`once` for a cancel. Its result is the state of the job with this id, or else a `BulkResult`."""
+    """`once` for a cancel. Its result is the state of the job with this id, or else a `BulkResult`.
+
+    Only an equal cancel can hit a replacement, so one that differs stops no job.
+    """
     if (attempt := current.get()) is None:
         return cancel
 
@@ -143,8 +113,7 @@ def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], can
             & (_job.compensation.is_(None) | _job.compensation.not_in([it.value for it in transitions.GIVEN_UP]))
             & ~select(1).where(schema.cancel.c.job_id == _job.id).exists()
         )
-        parts = batched(ids_of(result), db.dialect.max_batch)
-        return not any(conn.scalar(select(1).where(_job.id.in_(part), is_spared).limit(1)) for part in parts)
+        return conn.scalar(select(1).where(_job.id.in_(ids_of(result)[:1]), is_spared)) is None
 
     labels = ["made a change (jobs.cancel)"]
     if isinstance(jobs, int):
@@ -154,4 +123,4 @@ def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], can
             labels = [f"made a change (jobs.cancel of {name!r})" for name in jobs.job_names]
         values = sorted((jobs.without("job") if jobs.job_names else jobs).values.items())
         content = [values, jobs.phase or jobs.state, jobs.ids, jobs.search and jobs.search.words, *options]
-    return once(db, Repeatable(labels, content, State | BulkResult, operation(), is_visible))
+    return once(db, Repeatable(labels, content, State | BulkResult, operation(), is_visible, may_differ=True))

@@ -5,6 +5,9 @@ gets no notes, and a poller makes its call in each round. `write_kinds.py` has w
 
 Such a write is no step. It has no place in the order and restarts no attempts, so a deploy can add or remove it.
 While a saved step is still ahead, the handler surely repeats what it has done, so a different write stops the job.
+
+Rowlock doesn't learn how a caller's transaction ends. So a write in one gets a second note there, which the step looks
+for. Before the job's first step, and in another database, it looks for the write's own rows instead.
 """
 
 from __future__ import annotations
@@ -52,6 +55,8 @@ class Repeatable[T](NamedTuple):
     """Gets the result, and a connection of Rowlock's own. Returns whether the write has committed."""
     is_harmless: bool = False
     """Whether it has no effect if it is made again."""
+    may_differ: bool = False
+    """Whether it may take the place of a different saved write, without stopping the job."""
     has_all_content: bool = True
     """False if different writes can have the same `content`. They then count as equal only while a step is ahead."""
     is_void: Callable[[T], bool] = lambda _: False
@@ -110,11 +115,13 @@ class Writes:
         self._position: Place | None = None
         self._earlier: dict[str, list[_Earlier]] | None = None
         """The writes of earlier attempts that this one hasn't come to, by the digest of their label."""
-        self._fresh: dict[str, _Unsaved] = {}
-        """The writes since the last step."""
-        self._followed: dict[str, _Unsaved] = {}
+        self._since_step: dict[str, _Unsaved] = {}
+        """The writes that no step has followed yet."""
+        self._to_save: dict[str, _Unsaved] = {}
         self._uncommitted: dict[str, _Unsaved] = {}
-        self._stale: list[str] = []
+        """The writes that their step has found uncommitted. `end` tries them again."""
+        self._joined_notes: list[str] = []
+        self._old_notes: list[str] = []
         """The notes of format 2 that the handler has come to since its last step."""
         self.cancelled: set[tuple[str, int]] = set()
         """The jobs that the handler has cancelled, by database and id."""
@@ -142,10 +149,10 @@ class Writes:
             saved = _take(unmatched, wait, content, is_behind=is_behind) if is_behind or write.has_all_content else None
             if saved is not None:
                 if not (is_behind or saved.name.endswith(_FOLLOWED)):
-                    self._stale.append(saved.name)
+                    self._old_notes.append(saved.name)
                 result = msgspec.json.decode(saved.result, type=write.result_type)
                 return (yield from self._make(db, write, saved.name)) if write.is_void(result) else result
-            if is_behind and not write.is_harmless:
+            if is_behind and not (write.is_harmless or write.may_differ):
                 self._refuse_repeat(write.labels[0], wait, unmatched)
         name = f"{notes.WRITE}{next(self._numbers):08}:{kinds[0]}:{wait}:{content}:{self._record.token}{_FOLLOWED}"
         return (yield from self._make(db, write, name))
@@ -154,11 +161,20 @@ class Writes:
         if self._db is None and self._kept_bytes >= MAX_KEPT_BYTES:
             return (yield from write.unsaved())
         result = yield from write.operation
-        is_visible = None if (yield GET_CALLER) is None else partial(write.is_visible, result)
+        is_visible = None
+        if (yield GET_CALLER) is not None:
+            is_visible = (yield from self._join(db)) if db is self._db else partial(write.is_visible, result)
         encoded = msgspec.json.encode(result).decode()
-        self._fresh[name] = _Unsaved(db, encoded, is_visible)
+        self._since_step[name] = _Unsaved(db, encoded, is_visible)
         self._kept_bytes += len(name) + len(encoded)
         return result
+
+    def _join(self, db: Database) -> Operation[Callable[[Connection], bool]]:
+        """Add a note to the caller's transaction. Return a function that tells whether it has committed."""
+        name = f"{notes.JOINED}{next(self._numbers)}:{self._record.token}"
+        self._joined_notes.append(name)
+        yield DbCall(lambda conn: notes.add_joined(conn, db, self._record, name))
+        return lambda conn: bool(notes.existing(conn, self._record.id, [name]))
 
     def _refuse_repeat(self, label: str, wait: str, unmatched: Iterable[list[_Earlier]]) -> None:
         """Stop the job if an earlier attempt has made another write of this kind here."""
@@ -178,13 +194,13 @@ class Writes:
 
     def note_step(self) -> None:
         """Note that a step or a wait follows the writes so far, so that `save` takes them."""
-        fresh, self._fresh = self._fresh, {}
-        self._followed |= fresh
-        self._stale = []
+        followed, self._since_step = self._since_step, {}
+        self._to_save |= followed
+        self._old_notes = []
 
     def save(self) -> Operation[None]:
         """Save the writes that a step has followed, if they have committed. Raises `LeaseLost`."""
-        for page in batched(list(self._followed.items()), PAGE):
+        for page in batched(list(self._to_save.items()), PAGE):
             committed: dict[str, str] = {}
             for name, write in page:
                 if write.is_visible is None or (yield DbCall(write.is_visible, RunOn.OWN, write.db)):
@@ -194,14 +210,15 @@ class Writes:
             if committed:
                 yield DbCall(partial(self._add, committed), RunOn.OWN)
             for name, _ in page:
-                self._followed.pop(name, None)  # a parallel step may have been faster
+                self._to_save.pop(name, None)  # a parallel step may have been faster
 
     def end(self) -> Operation[None]:
         """`save` at the end of an attempt, by when a transaction that was open at its step may have committed."""
-        self._followed |= self._uncommitted
+        self._to_save |= self._uncommitted
         yield from self.save()
-        if self._stale:  # or a poller would skip its call for the rest of its run
-            yield DbCall(lambda conn: notes.forget(conn, self._record.id, self._stale))
+        # A poller would collect the first kind, and the second would make it skip its call for the rest of its run.
+        for page in batched(self._joined_notes + self._old_notes, PAGE):
+            yield DbCall(partial(notes.forget, id=self._record.id, names=page))
 
     def _add(self, results: dict[str, str], conn: Connection) -> None:
         assert self._db is not None
@@ -210,7 +227,7 @@ class Writes:
     def _load(self, db: Database, on: RunOn) -> Operation[dict[str, list[_Earlier]]]:
         record = self._record
         own_db = self._db or (db if db.name == self._database else None)
-        # Format 2 leaves no mark on a job whose first step has failed. Nor is there one after the first run.
+        # A job can have notes, but no saved step. `has_steps` knows that only in its first run, and not from format 2.
         may_have_notes = record.has_steps or record.attempt > 1 or record.run_number > 1
         if self._earlier is None and own_db is not None and may_have_notes:
             saved: dict[str, str] = yield DbCall(lambda conn: notes.writes(conn, record), on, own_db)

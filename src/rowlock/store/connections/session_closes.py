@@ -34,6 +34,7 @@ class Close:
 
 _closes: BySession[Close | None] = BySession()
 _listeners: BySession[Callable[[Session], None] | None] = BySession()
+_is_watched: BySession[bool] = BySession()
 
 
 class _Wrapper(partial[Any]):
@@ -45,34 +46,26 @@ class _Wrapper(partial[Any]):
 
 def watch(session: Session) -> None:
     """Make the session's next `close` visible to `current`, until `unwatch`."""
-    if (proxy := async_session_of(session)) is None:
-        vars(session).setdefault("close", _Wrapper(_close, ref(session)))
-        _wrap_close_impl(session)  # the caller may have taken `close` earlier, as `ExitStack.callback` does
-    else:
-        vars(proxy).setdefault("close", _Wrapper(_begin_async_close, ref(proxy)))
+    _is_watched[session] = True
+    _wrap_close(session)
 
 
 def unwatch(session: Session) -> None:
     """Undo `watch`, because the session's transaction has ended."""
-    _unwrap(session, "close")
-    if _listeners.get(session) is None:  # a listener needs `current` also after a commit
-        _unwrap(async_session_of(session) or session, "close")
-        _unwrap(session, "_close_impl")
+    _is_watched[session] = False
+    _unwrap_unless_needed(session)
 
 
 def listen(session: Session, listener: Callable[[Session], None]) -> None:
     """Call `listener` before each close drops the session's changes, until `stop_listening`."""
     _listeners[session] = listener
-    if async_session_of(session) is not None:
-        watch(session)
-    _wrap_close_impl(session)
+    _wrap_close(session)
 
 
 def stop_listening(session: Session) -> None:
     """Undo `listen`."""
     _listeners[session] = None
-    if "close" not in vars(session):
-        _unwrap(session, "_close_impl")
+    _unwrap_unless_needed(session)
 
 
 def current(session: Session) -> Close | None:
@@ -80,8 +73,19 @@ def current(session: Session) -> Close | None:
     return _closes.get(session)
 
 
-def _wrap_close_impl(session: Session) -> None:
+def _wrap_close(session: Session) -> None:
+    if (proxy := async_session_of(session)) is None:
+        vars(session).setdefault("close", _Wrapper(_close, ref(session)))
+    else:
+        vars(proxy).setdefault("close", _Wrapper(_begin_async_close, ref(proxy)))
+    # The caller may have taken `close` earlier, as `ExitStack.callback` does.
     vars(session).setdefault("_close_impl", _Wrapper(_close_impl, ref(session)))
+
+
+def _unwrap_unless_needed(session: Session) -> None:
+    if not _is_watched.get(session) and _listeners.get(session) is None:
+        _unwrap(async_session_of(session) or session, "close")
+        _unwrap(session, "_close_impl")
 
 
 def _unwrap(session: Session | AsyncSession, method: str) -> None:
