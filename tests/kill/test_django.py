@@ -22,6 +22,27 @@ with transaction.atomic():
     for number in range(200):
         tasks.count.enqueue(number)
 """
+ONE_ATTEMPT = """
+from django.db import connection
+from rowlock.worker.runtime import threads
+from support.waiting import wait_until
+
+threads.IDLE_S = 600  # so the connection is kept for longer than a restart takes
+
+@task(max_attempts=1, timeout=120, lease=120)
+def query(how="django"):
+    if how == "after the restart":
+        Path("started").touch()
+        wait_until(Path("restarted").exists, 100)
+    if how == "driver":
+        connection.ensure_connection()
+    with (connection.connection if how == "driver" else connection).cursor() as cursor:
+        cursor.execute("SELECT 1")
+
+@task(max_attempts=1, transactional=True)
+def query_in_transaction():
+    query.func()
+"""
 WORKFLOW = """
 import time
 
@@ -83,6 +104,34 @@ def test_database_restart(own_server: OwnServer, own_database: Database, driver:
         own_server.restart()  # now the slots' connections are idle
         site.run('assert finished(tasks.write.enqueue("after")).status == "SUCCESSFUL"')
         assert "failed" not in column(own_database, "SELECT outcome FROM rowlock_attempt")
+
+
+@pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
+def test_a_kept_connection_fails_no_task_after_a_restart(
+    own_server: OwnServer, own_database: Database, driver: str, tmp_path: Path
+) -> None:
+    # contract: G2, K2
+    def run(call: str, *, restarts_it: bool = False) -> None:
+        known = len(column(own_database, "SELECT id FROM rowlock_job"))
+        site.run(f"tasks.{call}")
+        if restarts_it:
+            wait_until((site.folder / "started").exists, 60)
+            own_server.restart()
+            (site.folder / "restarted").touch()
+        ended = "SELECT state FROM rowlock_job WHERE state NOT IN ('pending', 'running')"
+        wait_until(lambda: len(column(own_database, ended)) > known, 60)
+        assert set(column(own_database, ended)) == {"succeeded"}, call
+
+    with Site(tmp_path, own_database.url, driver, "OPTIONS['SETTINGS'] = {'job': {'workers': 1}}") as site:
+        with (site.folder / "shop/tasks.py").open("a") as file:
+            file.write(ONE_ATTEMPT)
+        site.manage("migrate")
+        site.worker()
+        run("query.enqueue()")
+        for call in ("query.enqueue()", "query.enqueue('driver')", "query_in_transaction.enqueue()"):
+            own_server.restart()
+            run(call)
+        run("query.enqueue('after the restart')", restarts_it=True)
 
 
 @pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
