@@ -243,9 +243,9 @@ class SteppedSettler:
         self.writes.append(([each.id for each in settlements], repeated))
         return [SettleResult.SETTLED] * len(settlements)
 
-    def finish(self, *, limited: bool = False, in_doubt: bool = False, **changes: Any) -> Attempt:
+    def finish(self, *, in_doubt: bool = False, **changes: Any) -> Attempt:
         """Hand over an attempt's success, or the settlement that `changes` make of it."""
-        record = self.harness.record(self.job, limited=limited, lease_ms=600_000)
+        record = self.harness.record(self.job, lease_ms=600_000)
         attempt = Attempt(self.harness.slots, record, monotonic())
         attempt.transaction = Mock(in_doubt=in_doubt)
         self.settler.add(attempt, msgspec.structs.replace(success_settlement(record.id, record.token), **changes))
@@ -278,7 +278,6 @@ async def test_a_claim_reports_only_the_successes_that_it_has_written(monkeypatc
         {"yields_to_cancel": True},
         {"category": ErrorCategory.FAILED},
         {"drops_arguments": True},
-        {"limited": True},
         {"in_doubt": True},
     ],
     ids=lambda changes: next(iter(changes)),

@@ -90,7 +90,7 @@ def program(app_factory: Callable[..., App], database: Database, monkeypatch: py
 
 
 @pytest.mark.parametrize("seconds", [0.1, 0.0])
-async def test_a_job_behind_a_busy_lock_takes_9_statements(program: Program, seconds: float) -> None:  # contract: K4
+async def test_a_job_behind_a_busy_lock_takes_7_statements(program: Program, seconds: float) -> None:  # contract: K4
     @program.jobs.job(name="locked", lock="door", **POLICY)
     async def locked(number: int) -> None:
         await program.reach()
@@ -98,7 +98,7 @@ async def test_a_job_behind_a_busy_lock_takes_9_statements(program: Program, sec
 
     locked.enqueue_many(range(12))
     async with program.worker():
-        await program.check(hand_offs=11, at_most=9)
+        await program.check(hand_offs=11, at_most=7)
 
 
 @pytest.mark.rest
