@@ -113,5 +113,5 @@ def database_settings(here: Place) -> dict[str, object]:
         "HOST": url.host or "",
         "PORT": url.port or "",
         "OPTIONS": sqlite if here.kind == "sqlite" else dict(url.query),
-        "CONN_MAX_AGE": 600,  # without it, the figures would mostly measure connecting
+        "CONN_MAX_AGE": 600,  # without it, other backends would mostly measure connecting
     }

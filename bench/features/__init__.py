@@ -2,5 +2,5 @@
 
 `rows/` has the scenarios, and `runs.py` starts a process for each, with a new database. In that process, `harness.py`
 gives the scenario its tools, and `meter.py` counts. The scenarios use public names where those exist, so that they
-also run on another checkout's source.
+also run on another checkout's source. `floor.py` runs some of them with the bare driver.
 """

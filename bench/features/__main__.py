@@ -23,8 +23,9 @@ def main() -> None:
     count_sqlite_statements()
     meter = Meter(task["server_url"] and Place(task["kind"], task["server_url"]), task["server_pid"])
     gc.freeze()  # otherwise one block pays for a collection of all imported modules
-    with Run(Place(task["kind"], task["url"]), meter, task["size"]) as run:
-        ROWS[task["row"]].scenario(run)
+    row = ROWS[task["row"]]
+    with Run(Place(task["kind"], task["url"]), meter, task["size"], row.floor if task["is_floor"] else None) as run:
+        row.scenario(run)
     *_warm_up, usual, tenfold = run.costs
     (folder / "costs.json").write_text(json.dumps({"usual": usual, "tenfold": tenfold}))
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import cache, cached_property
 from typing import Any, NamedTuple
 
+from bench.features.floor import Plain
 from bench.features.meter import Meter, Tally
 from bench.places import Place
 from rowlock import App, Job
@@ -21,21 +22,24 @@ SETTLE_S = 0.05
 
 
 class Row(NamedTuple):
-    """A scenario, its usual size, and its databases if it doesn't run on all."""
+    """A scenario, its usual size, its databases if it doesn't run on all, and the worker of its floor."""
 
     scenario: Callable[[Run], None]
     size: int
     databases: tuple[str, ...] | None
+    floor: type[Plain] | None
 
 
 ROWS: dict[str, Row] = {}
 
 
-def row[F: Callable[[Run], None]](size: int, databases: tuple[str, ...] | None = None) -> Callable[[F], F]:
+def row[F: Callable[[Run], None]](
+    size: int, databases: tuple[str, ...] | None = None, floor: type[Plain] | None = None
+) -> Callable[[F], F]:
     """Add a scenario to `ROWS`. The function `busy_lock` in `rows/locks.py` is named `locks.busy_lock`."""
 
     def add(scenario: F) -> F:
-        ROWS[f"{scenario.__module__.rpartition('.')[2]}.{scenario.__name__}"] = Row(scenario, size, databases)
+        ROWS[f"{scenario.__module__.rpartition('.')[2]}.{scenario.__name__}"] = Row(scenario, size, databases, floor)
         return scenario
 
     return add
@@ -61,14 +65,19 @@ def keys(count: int) -> list[str]:
 
 
 class Run(ExitStack):
-    """One run of a scenario, which measures one block for each of the `sizes`. The first size is a warm-up."""
+    """One run of a scenario, which measures one block for each of the `sizes`. The first size is a warm-up.
 
-    def __init__(self, here: Place, meter: Meter, size: int) -> None:
+    `new_floor` replaces Rowlock's worker.
+    """
+
+    def __init__(self, here: Place, meter: Meter, size: int, new_floor: type[Plain] | None = None) -> None:
         super().__init__()
         self.here = here
         self.sizes = (max(1, size // 10), size, 10 * size)
         self.costs: list[dict[str, float]] = []
         self._meter = meter
+        self._new_floor = new_floor
+        self._floor: Plain | None = None
         self._awaited = 0
         self._waiting_cpu_s = 0.0
 
@@ -85,12 +94,17 @@ class Run(ExitStack):
     def job(self, handler: Callable[..., Any] = finish, **options: Any) -> Job[..., Any]:
         return self.app.job(name=handler.__name__, **options)(handler)
 
-    def start_worker(self) -> None:
-        self.enter_context(self.app.worker_thread())
+    def start_worker(self, floor_handler: Callable[[], object] = finish) -> None:
+        if self._new_floor:
+            self._floor = self.enter_context(self._new_floor(self.here.url, floor_handler))
+        else:
+            self.enter_context(self.app.worker_thread())
 
     def wait(self, finishes: int) -> None:
         """Wait for that many more calls of `finish`."""
         self._awaited += finishes
+        if self._floor:
+            self._floor.drain()
         began_cpu_s, deadline = time.thread_time(), time.monotonic() + TIMEOUT_S
         while (missing := self._awaited - _finished().value()) > 0:
             if time.monotonic() > deadline:

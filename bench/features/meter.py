@@ -17,8 +17,8 @@ from bench.places import Place
 
 FOLDER = "BENCH_FOLDER"
 """The environment variable that names the folder of the tallies."""
-POSTGRESQL_COUNTS = """
-    SELECT coalesce(sum(calls), 0), coalesce(sum(shared_blks_hit + shared_blks_read), 0)
+POSTGRESQL_PAGES = """
+    SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0)
     FROM pg_stat_statements(false) JOIN pg_database ON oid = dbid WHERE datname <> current_database()"""
 MYSQL_COUNTS = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Questions', 'Innodb_buffer_pool_read_requests')"
 
@@ -26,14 +26,17 @@ MYSQL_COUNTS = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Questions', 'Innodb_
 class Tally:
     """A counter that several processes share without the database. Its value is the size of a file."""
 
-    def __init__(self, name: str) -> None:
-        self._file = os.open(Path(os.environ[FOLDER], name), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    def __init__(self, name: str, folder: str | None = None) -> None:
+        self._file = os.open(Path(folder or os.environ[FOLDER], name), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def add(self, *_: object) -> None:
         os.write(self._file, b".")
 
     def value(self) -> int:
         return os.fstat(self._file).st_size
+
+    def close(self) -> None:
+        os.close(self._file)
 
 
 @cache
@@ -55,7 +58,8 @@ class Meter:
     def __init__(self, server: Place | None, server_pid: int | None) -> None:
         self._server_pid = server_pid
         self._conn = server.engine().connect() if server else None
-        self._sqlite_statements = Tally("statements")
+        self._statements = Tally("statements")
+        """SQLite's statements, or those that a relay to PostgreSQL has seen."""
         self._own_statements = 0
         if self._conn and self._conn.dialect.name == "postgresql":
             self._conn.exec_driver_sql("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
@@ -79,10 +83,9 @@ class Meter:
     def _counts(self) -> tuple[int, int]:
         """Return the statements so far, with BEGIN and COMMIT, and the pages that the server has read for them."""
         if self._conn is None:
-            return self._sqlite_statements.value(), 0
+            return self._statements.value(), 0
         if self._conn.dialect.name == "postgresql":
-            statements, pages = self._conn.exec_driver_sql(POSTGRESQL_COUNTS).one()
-            return int(statements), int(pages)
+            return self._statements.value(), int(self._conn.exec_driver_sql(POSTGRESQL_PAGES).scalar_one())
         self._own_statements += 1
         status = {name: int(value) for name, value in self._conn.exec_driver_sql(MYSQL_COUNTS)}
         return status["Questions"] - self._own_statements, status["Innodb_buffer_pool_read_requests"]

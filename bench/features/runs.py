@@ -11,13 +11,15 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from bench.everyday.network import relayed
 from bench.features import report, rows
 from bench.features.harness import ROWS, URL
-from bench.features.meter import FOLDER
+from bench.features.meter import FOLDER, Tally
+from bench.features.wire import StatementCounter
 from bench.places import place
 from bench.results import Results
 from bench.servers import SERVERS
@@ -90,28 +92,52 @@ def _measure_row(
         return True
     rounds: list[list[report.Costs]] = [[] for _ in sources]
     turns = list(zip(sources, rounds, strict=True))
+    floor: list[report.Costs] = []
     try:
         for _ in range(options.rounds):
             for source, done in turns:
                 done.append(_run(name, size, server, source))
             turns.reverse()  # so that neither is always first
+            if kind == "postgresql" and ROWS[name].floor:
+                floor.append(_run(name, size, server, sources[0], is_floor=True))
+        if kind == "postgresql":
+            for source, done in turns:  # in a run of its own, because the relay would distort the times
+                _add_statements(done, _run(name, size, server, source, is_relayed=True))
     except RowFailed as error:
         print(f"{kind}: {name} failed {error}", file=sys.stderr, flush=True)
         return False
-    summary = report.summarize(*rounds)
+    summary = report.summarize(*rounds, floor=floor)
     results.add(kind, "features", of, summary, report.line(name, size, summary))
     return True
 
 
-def _run(name: str, size: int, server: own.OwnServer | None, source: Path) -> report.Costs:
+def _add_statements(rounds: list[report.Costs], counted: report.Costs) -> None:
+    for costs in rounds:
+        for size, figures in costs.items():
+            figures["statements"] = counted[size]["statements"]
+
+
+def _run(
+    name: str,
+    size: int,
+    server: own.OwnServer | None,
+    source: Path,
+    *,
+    is_floor: bool = False,
+    is_relayed: bool = False,
+) -> report.Costs:
     kind = server.scheme if server else "sqlite"
     server_url = plain(server.url) if server else None
-    with place(kind, server_url=server_url) as here, tempfile.TemporaryDirectory() as folder:
-        task = {"row": name, "size": size, "kind": kind, "url": here.url, "source": str(source)}
+    with place(kind, server_url=server_url) as here, tempfile.TemporaryDirectory() as folder, ExitStack() as relay:
+        url = here.url
+        if is_relayed:
+            statements = relay.enter_context(closing(Tally("statements", folder)))
+            url = relay.enter_context(relayed(url, new_on_reply=lambda: StatementCounter(statements.add)))
+        task = {"row": name, "size": size, "kind": kind, "url": url, "source": str(source), "is_floor": is_floor}
         task |= {"server_url": server_url, "server_pid": server and server.process and server.process.pid}
         Path(folder, "task.json").write_text(json.dumps(task))
         # The hash seed is fixed, so that both sources get the same order of sets.
-        env = os.environ | {FOLDER: folder, URL: here.url, "PYTHONPATH": str(source), "PYTHONHASHSEED": "0"}
+        env = os.environ | {FOLDER: folder, URL: url, "PYTHONPATH": str(source), "PYTHONHASHSEED": "0"}
         with (log := Path(folder, "log")).open("w") as output:
             command = [sys.executable, "-m", "bench.features"]
             done = subprocess.run(command, cwd=ROOT, env=env, stdout=output, stderr=output)

@@ -272,6 +272,29 @@ def test_rows_of_features_are_picked_by_name(tmp_path: Path) -> None:
     assert "locks.busy_lock" in unknown.stderr
 
 
+@pytest.mark.parametrize("chunk", [1, 7, 1000])
+def test_statements_are_counted_however_the_replies_are_split(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
+    monkeypatch.syspath_prepend(ROOT)
+    counted: list[None] = []
+    read = importlib.import_module("bench.features.wire").StatementCounter(lambda: counted.append(None))
+    messages = [(b"R", b""), (b"C", b"BEGIN"), (b"N", b""), (b"D", b"CE"), (b"C", b"SELECT 1"), (b"E", b"")]
+    replies = b"N" + b"".join(kind + (len(body) + 4).to_bytes(4) + body for kind, body in messages)
+    for start in range(0, len(replies), chunk):
+        read(replies[start : start + chunk])
+    assert len(counted) == 3
+
+
+@pytest.mark.rest
+def test_a_locked_job_is_counted_on_the_wire_and_compared_with_its_floor(tmp_path: Path) -> None:
+    done = features(tmp_path, "--database=postgresql", "--row=locks.busy_lock")
+    if "postgresql: left out" in done.stderr and os.environ.get("CI") != "true":
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
+    [row] = rows(tmp_path)
+    assert row["tenfold"]["statements"] >= 7  # with each claim's BEGIN and COMMIT
+    assert row["of_floor"] > 0
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])

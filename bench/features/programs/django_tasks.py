@@ -5,6 +5,7 @@ import os
 import django
 from django.conf import settings
 from django.core.management import call_command
+from django.db import connection
 from django.tasks import task
 from sqlalchemy import make_url
 
@@ -23,6 +24,13 @@ call_command("migrate", verbosity=0)
 
 @task
 def plain(n: int) -> None:
+    finish()
+
+
+@task
+def write(n: int) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO note (n) VALUES (%s)", [n])
     finish()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from bench.features import floor
 from bench.features.harness import Run, row
 
 
@@ -17,14 +18,26 @@ def enqueue(run: Run) -> None:
                 plain.enqueue(n)
 
 
-@row(50)
+@row(50, floor=floor.Plain)
 def backlog(run: Run) -> None:
     from bench.features.programs.django_tasks import plain
 
     _backlog(run, plain)
 
 
-@row(15)
+@row(25, floor=floor.Plain)
+def one_write(run: Run) -> None:
+    """The task inserts a row, with Django's default of `CONN_MAX_AGE = 0`."""
+    from django.db import connection
+
+    from bench.features.programs.django_tasks import write
+
+    connection.settings_dict["CONN_MAX_AGE"] = 0
+    run.here.execute("CREATE TABLE note (n integer)")
+    _backlog(run, write)
+
+
+@row(15, floor=floor.Transactional)
 def transactional(run: Run) -> None:
     from bench.features.programs.django_tasks import transactional
 
@@ -47,7 +60,8 @@ def _backlog(run: Run, task: Any) -> None:
 
     from rowlock.django import app
 
-    run.enter_context(app.worker_thread())
+    run.app = app
+    run.start_worker(floor_handler=lambda: task.func(0))
     for size in run.sizes:
         with run.measure(size, finishes=size), atomic():
             for n in range(size):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 
+from bench.features import floor
 from bench.features.harness import Run, afinish, finish, keys, row
 from rowlock import BatchEnded, Context, Dead, Retry
 
 
-@row(300)
+@row(300, floor=floor.Plain)
 def plain(run: Run) -> None:
     run.backlog(run.job())
 
@@ -18,7 +19,7 @@ def plain_async(run: Run) -> None:
     run.backlog(run.job(afinish))
 
 
-@row(20)
+@row(20, floor=floor.Transactional)
 def transactional(run: Run) -> None:
     run.backlog(run.job(transactional=True))
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import time
 
+from bench.features import floor
 from bench.features.harness import Run, row
 
 
-@row(50)
+@row(50, floor=floor.Locked)
 def many_locks(run: Run) -> None:
     run.backlog(run.job(lock="customer:{n}"))
 
 
-@row(15)
+@row(15, floor=floor.Locked)
 def busy_lock(run: Run) -> None:
     run.backlog(run.job(lock="one"))
 
