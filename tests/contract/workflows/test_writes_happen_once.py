@@ -620,6 +620,20 @@ def test_only_a_step_that_can_run_saves_a_write(shop: Shop, payout: Any, then: s
 
 
 @only_logic
+def test_a_saved_write_before_a_step_answers_no_call_after_it(shop: Shop, payout: Any) -> None:
+    @shop.job()
+    def collect(ctx: Context) -> Snooze | None:
+        if not shop.calls:
+            payout.enqueue(7)
+        ctx.step("invoice", list)
+        payout.enqueue(7)
+        return Snooze(60)
+
+    shop.run(collect.enqueue().id, 3)
+    assert shop.calls == [7] * 4
+
+
+@only_logic
 def test_an_error_before_the_step_does_not_undo_a_saved_write(shop: Shop, payout: Any) -> None:
     attempts = []
 

@@ -36,8 +36,10 @@ MAX_KEPT_BYTES = 2**20
 """The size of the notes that a job keeps in memory before its first step. That is about 5,000 enqueues."""
 PAGE = 200
 """How many notes one transaction saves. It locks the job, whose lease can't be renewed meanwhile."""
-_FOLLOWED = "+"
-"""The end of a note's name. Format 2 lacks it, and also has notes of writes that no step has followed."""
+_STEP_MARK = "+"
+"""Stands before the last step in a note's name. Format 2 lacks both, and has notes of writes that no step followed."""
+last_step: ContextVar[str] = ContextVar("rowlock_last_step", default="")
+"""The step or wait that the current task has passed last."""
 last_wait: ContextVar[str] = ContextVar("rowlock_last_wait", default="")
 """The wait that the current task has passed last. Another task's wait would come at another moment in each attempt."""
 
@@ -94,6 +96,8 @@ class _Earlier(NamedTuple):
     name: str
     wait: str
     content: str
+    step: str
+    """The digest of the step before it, or empty in format 2."""
     result: str
 
 
@@ -141,21 +145,23 @@ class Writes:
         on = RunOn.OWN if (yield GET_CALLER) is None else RunOn.OUTSIDE_SNAPSHOT
         kinds = [self._digest((db.name, label)) for label in write.labels]
         wait = self._digest([last_wait.get()])
+        step = self._digest([last_step.get()])
         content = self._digest(write.content)
         earlier = yield from self._load(db, on)
         if any(earlier.values()):
             unmatched = [earlier[kind] for kind in kinds if kind in earlier]
             is_behind = self._position is not None and (yield from self._position.is_behind(on))
-            saved = _take(unmatched, wait, content, is_behind=is_behind) if is_behind or write.has_all_content else None
+            can_match = is_behind or write.has_all_content
+            saved = _take(unmatched, wait, step, content, is_behind=is_behind) if can_match else None
             if saved is not None:
-                if not (is_behind or saved.name.endswith(_FOLLOWED)):
+                if not (is_behind or saved.step):
                     self._old_notes.append(saved.name)
                 result = msgspec.json.decode(saved.result, type=write.result_type)
                 return (yield from self._make(db, write, saved.name)) if write.is_void(result) else result
             if is_behind and not (write.is_harmless or write.may_differ):
                 self._refuse_repeat(write.labels[0], wait, unmatched)
-        name = f"{notes.WRITE}{next(self._numbers):08}:{kinds[0]}:{wait}:{content}:{self._record.token}{_FOLLOWED}"
-        return (yield from self._make(db, write, name))
+        name = f"{notes.WRITE}{next(self._numbers):08}:{kinds[0]}:{wait}:{content}:{self._record.token}"
+        return (yield from self._make(db, write, f"{name}{_STEP_MARK}{step}"))
 
     def _make[T](self, db: Database, write: Repeatable[T], name: str) -> Operation[T]:
         if self._db is None and self._kept_bytes >= MAX_KEPT_BYTES:
@@ -234,7 +240,7 @@ class Writes:
             earlier: dict[str, list[_Earlier]] = defaultdict(list)
             for name, result in sorted(saved.items()):
                 _, kind, wait, content, _ = name.removeprefix(notes.WRITE).split(":", 4)
-                earlier[kind].append(_Earlier(name, wait, content, result))
+                earlier[kind].append(_Earlier(name, wait, content, name.partition(_STEP_MARK)[2], result))
             if self._earlier is None:  # otherwise a parallel write was faster
                 self._earlier = earlier
                 self._numbers = count(len(saved))
@@ -263,11 +269,14 @@ def once[T](db: Database, write: Repeatable[T]) -> Operation[T]:
     return writes_of(attempt).once(db, write) if can_have_steps and attempt.ended is None else write.unsaved()
 
 
-def _take(unmatched: list[list[_Earlier]], wait: str, content: str, *, is_behind: bool) -> _Earlier | None:
-    """Remove and return an equal write after the same wait. A handler that is behind may have lost or moved a wait."""
+def _take(unmatched: list[list[_Earlier]], wait: str, step: str, content: str, *, is_behind: bool) -> _Earlier | None:
+    """Remove and return an equal write after the same wait. A handler that is behind may have lost or moved a wait.
+
+    One that isn't behind may be polling, so there the write must also follow the same step.
+    """
     for any_wait in (False, True) if is_behind else (False,):
         for of_kind in unmatched:
             for index, it in enumerate(of_kind):
-                if it.content == content and (any_wait or it.wait == wait):
+                if it.content == content and (any_wait or it.wait == wait) and (is_behind or it.step in {step, ""}):
                     return of_kind.pop(index)
     return None
