@@ -149,7 +149,7 @@ def test_an_idle_worker_holds_what_the_setting_says(
                 threads.IDLE_S = 600
                 finished(tasks.plain.enqueue())
                 assert clients() == 1
-                threads.IDLE_S = 0.0
+                threads.IDLE_S = 2.0  # with 0, Django would close it at the task's end
                 finished(tasks.atomic.enqueue())
                 wait_until(lambda: clients() == {kept}, 60, what=lambda: str(clients()))
             assert tasks.open_connections() == {kept}

@@ -536,6 +536,25 @@ def test_a_signal_that_was_rolled_back_before_the_first_step_is_sent_again(shop:
     assert shop.calls == ["vote"] * 2
 
 
+def test_another_signal_does_not_pass_for_one_that_was_rolled_back(shop: Shop, payout: Any) -> None:
+    amount = Signal[int]("amount")
+    receiver = payout.using(delay="9d").enqueue(0).id
+    failures = [ConnectionError()]
+
+    @shop.job()
+    def voter(ctx: Context) -> None:
+        payout.signal(amount, 1, id=receiver)
+        with suppress(ConnectionError), shop.engine.begin() as connection:
+            payout.using(connection).signal(amount, 2, id=receiver)
+            if failures:
+                raise failures.pop()
+        ctx.sleep("first", 60)
+        ctx.sleep("second", 60)
+
+    assert_succeeds(shop, voter.enqueue().id)
+    assert shop.count("rowlock_signal") == 2
+
+
 def test_the_signal_of_a_job_without_steps_reads_no_signals(shop: Shop, poll: Any) -> None:
     poll_id = poll.using(delay="9d").enqueue().id
     statements = []
@@ -620,13 +639,14 @@ def test_only_a_step_that_can_run_saves_a_write(shop: Shop, payout: Any, then: s
 
 
 @only_logic
-def test_a_saved_write_before_a_step_answers_no_call_after_it(shop: Shop, payout: Any) -> None:
+@pytest.mark.parametrize("is_parallel", [False, True])
+def test_a_saved_write_before_a_step_answers_no_call_after_it(shop: Shop, payout: Any, is_parallel: bool) -> None:
     @shop.job()
-    def collect(ctx: Context) -> Snooze | None:
+    async def collect(ctx: Context) -> Snooze:
         if not shop.calls:
-            payout.enqueue(7)
-        ctx.step("invoice", list)
-        payout.enqueue(7)
+            await payout.aenqueue(7)
+        await (ctx.agather(ctx.astep("a", list), ctx.astep("b", list)) if is_parallel else ctx.astep("invoice", list))
+        await payout.aenqueue(7)
         return Snooze(60)
 
     shop.run(collect.enqueue().id, 3)

@@ -20,6 +20,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import Operation
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import database_now
+from rowlock.store.sql_text import as_str
 from rowlock.worker.attempts.stray_tasks import current
 
 CLOCK_SLACK = timedelta(seconds=1)
@@ -79,13 +80,14 @@ def signal_once(
 ) -> Operation[int]:
     """`once` for a signal to the job with this key or id. The operation returns the job's id."""
     began_at = db.clock.host_now()
+    value_hash = hash(value)  # a kept write must not keep its value
 
     def is_visible(job_id: int, conn: Connection) -> bool:
         # The signal's id would take a read on the caller's connection, whose role may only insert.
         since = database_now(conn, db) - (db.clock.host_now() - began_at) - CLOCK_SLACK
         signal = schema.signal.c
-        is_it = (signal.job_id == job_id) & (signal.name == name) & (signal.sent_at >= since)
-        return conn.scalar(select(1).where(is_it).limit(1)) is not None
+        values = select(signal.value).where(signal.job_id == job_id, signal.name == name, signal.sent_at >= since)
+        return any(hash(as_str(it)) == value_hash for it in conn.scalars(values).all())
 
     labels = [f"made a change ({label})" for label in labels]
     return once(db, Repeatable(labels, (receiver, value, dedupe), int, send, is_visible, is_harmless=bool(dedupe)))

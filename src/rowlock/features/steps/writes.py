@@ -222,7 +222,7 @@ class Writes:
         """`save` at the end of an attempt, by when a transaction that was open at its step may have committed."""
         self._to_save |= self._uncommitted
         yield from self.save()
-        # A poller would collect the first kind, and the second would make it skip its call for the rest of its run.
+        # A poller would pile up joined notes, and a note of format 2 would make it skip its call in every round.
         for page in batched(self._joined_notes + self._old_notes, PAGE):
             yield DbCall(partial(notes.forget, id=self._record.id, names=page))
 
@@ -233,7 +233,7 @@ class Writes:
     def _load(self, db: Database, on: RunOn) -> Operation[dict[str, list[_Earlier]]]:
         record = self._record
         own_db = self._db or (db if db.name == self._database else None)
-        # A job can have notes, but no saved step. `has_steps` knows that only in its first run, and not from format 2.
+        # A job can have notes, but no saved step. `has_steps` misses those from format 2 and from later runs.
         may_have_notes = record.has_steps or record.attempt > 1 or record.run_number > 1
         if self._earlier is None and own_db is not None and may_have_notes:
             saved: dict[str, str] = yield DbCall(lambda conn: notes.writes(conn, record), on, own_db)
