@@ -45,7 +45,7 @@ def atomic(*statement):
 def no_query(): ...
 """
 NEVER_IDLE = "from rowlock.worker.runtime import threads; threads.IDLE_S = 600\n"
-some_drivers = pytest.mark.parametrize(("dialect", "driver"), [DRIVERS[1], DRIVERS[0], *DRIVERS[2:]])
+some_drivers = pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
 
 
 def site_with_tasks(folder: Path, url: str, driver: str = "", settings: str = "") -> Site:
@@ -76,16 +76,51 @@ def test_a_busy_thread_logs_in_once(database: Database, driver: str, tmp_path: P
     )
 
 
-def test_a_changed_or_failed_session_is_not_kept(tmp_path: Path) -> None:  # contract: G2
+@pytest.mark.databases("postgresql", reason="G2: the statements are its own")
+def test_a_session_that_may_have_changed_is_not_kept(database: Database, tmp_path: Path) -> None:  # contract: G2
+    site_with_tasks(tmp_path, database.url, settings=NEVER_IDLE).run(
+        """
+        @app.job(max_attempts=1, timeout=60)
+        def indirectly(how: str) -> None:
+            def with_timeout(execute, sql, *rest):
+                return execute(f"SET statement_timeout = 200; {sql}", *rest)
+
+            if how == "wrapper":
+                with connection.execute_wrapper(with_timeout):
+                    Note.objects.update(text="")
+            else:
+                entry, connection.settings_dict = connection.settings_dict, {**connection.settings_dict}
+                connection.close()
+                connection.settings_dict["OPTIONS"] = {"options": "-c statement_timeout=200"}
+                tasks.execute()
+                connection.settings_dict = entry
+
+        def assert_new_session(why):
+            before = len(tasks.logins)
+            assert finished(tasks.plain.enqueue("SHOW statement_timeout")).return_value == "0", why
+            assert len(tasks.logins) == before + 1, why
+
+        with app.worker_thread():
+            for task in (tasks.plain, tasks.atomic):
+                for statement in ("SET statement_timeout = 200", "SELECT * FROM no_such_table"):
+                    finished(task.enqueue(statement))
+                    assert_new_session(statement)
+            for how in ("wrapper", "settings"):
+                id = indirectly.enqueue(how).id
+                wait_until(lambda: app.jobs.get(id).state == "succeeded", 60)
+                assert_new_session(how)
+        """,
+        migrate=True,
+    )
+
+
+def test_sqlites_connection_is_not_kept(tmp_path: Path) -> None:  # contract: G2
+    """It costs no login, and a half-read cursor would give later tasks an old snapshot."""
     site_with_tasks(tmp_path, "sqlite:///site.db", settings=NEVER_IDLE).run(
         """
         with app.worker_thread():
-            for task in (tasks.plain, tasks.atomic):
-                for statement in ("PRAGMA recursive_triggers = ON", "SELECT * FROM no_such_table"):
-                    finished(task.enqueue(statement))
-                    before = len(tasks.logins)
-                    assert finished(task.enqueue("SELECT * FROM pragma_recursive_triggers")).return_value == 0
-                    assert len(tasks.logins) == before + 1, statement
+            finished(tasks.plain.enqueue())
+            assert (len(tasks.logins), tasks.open_connections()) == (1, 0)
         """,
         migrate=True,
     )
@@ -113,8 +148,9 @@ def test_without_autocommit_no_task_commits_the_writes_of_another(database: Data
     )
 
 
-def test_tasks_without_queries_keep_no_connection(tmp_path: Path) -> None:  # contract: G2
-    site_with_tasks(tmp_path, "sqlite:///site.db").run(
+@pytest.mark.databases("postgresql", reason="G2: any server will do")
+def test_tasks_without_queries_keep_no_connection(database: Database, tmp_path: Path) -> None:  # contract: G2
+    site_with_tasks(tmp_path, database.url).run(
         """
         with app.worker_thread():
             finished(tasks.plain.enqueue())
