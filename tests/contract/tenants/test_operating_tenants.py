@@ -572,8 +572,8 @@ def test_a_missing_and_a_locked_schema_hide_no_other(
             assert re.findall(r"default\.(\w+) has failed", done.err) == [missing, locked, lost]
             with app.in_schema(None):
                 paused = charge.enqueue().id
-            app.queues.pause("default")
-            hint = app.jobs.explain(paused).sentence
+                app.queues.pause("default")
+                hint = app.jobs.explain(paused).sentence
             assert "queues resume default --database default`" in hint  # the command needs its schema
         finally:
             conn.invalidate()

@@ -75,13 +75,14 @@ def test_force_frees_the_key_in_the_same_transaction(shop: Shop, action: str) ->
         assert order.using(conn).enqueue().created
 
 
-def test_a_debounced_call_waits_behind_a_stopped_saga(shop: Shop) -> None:  # contract: E10
+@pytest.mark.parametrize("by_key", [False, True])
+def test_a_debounced_call_waits_behind_a_stopped_saga(shop: Shop, by_key: bool) -> None:  # contract: E10
     id = stop(shop, order := declare(shop))
     assert order.using(debounce="1m").enqueue().id == id
     assert (shop.run(id, 3), shop.calls) == ("dead", ["charge"])
     assert ("held_successor", id) in {(each.kind, each.job_id) for each in shop.t.app.status().problems}
-    assert shop.t.jobs.cancel(key="order:1").count == 1
-    assert (shop.run(id, 2), shop.calls) == ("cancelled", ["charge", "refund", "charge"])
+    assert (shop.t.jobs.cancel(key="order:1") if by_key else shop.t.jobs.cancel(ids=[id], state="dead")).count == 1
+    assert (shop.run(id, 2), shop.calls) == ("cancelled", ["charge", "refund"] + ([] if by_key else ["charge"]))
 
 
 @pytest.mark.parametrize("then", ["replay", "cancel the parent"])
