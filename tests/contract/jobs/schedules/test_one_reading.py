@@ -40,6 +40,9 @@ def test_a_manual_run_keeps_its_date(engine: sa.Engine, is_declared: bool) -> No
     assert seen == [(START, {})] * 2
 
 
+@pytest.mark.foundation(
+    "A schedule is refused if it restricts both day fields and begins one with *, which a crontab reads differently"
+)
 @pytest.mark.parametrize(
     "when", [STARRED, "0 9 1 * */2", "0 9 */2 * MON#1", ["@daily", Cron(STARRED, timezone="Europe/Berlin")]], ids=str
 )
