@@ -98,7 +98,9 @@ def test_a_job_commits_runs_and_enqueues_in_its_schema(make_app: MakeApp, names:
         conn.commit()
         bill.using(conn, schema=a).enqueue(9)
         conn.rollback()
-    with pytest.raises(NotFound):
+    with pytest.raises(WrongDatabase, match="names none"):
+        bill.result(ids[0])
+    with app.in_schema(None), pytest.raises(NotFound):
         bill.result(ids[0])
     with app.in_schema(a), app.worker_thread():  # the block must not reach the handlers
         with app.in_schema(None):
