@@ -25,8 +25,9 @@ def visible_commits(database: Database) -> str:
 # contract: L1, L6
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
+@pytest.mark.parametrize("is_full", [False, True], ids=["alone", "with a claim"])
 def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
-    kill_kit, database: Database, engine: sa.Engine, then: str
+    kill_kit, database: Database, engine: sa.Engine, then: str, is_full: bool
 ) -> None:
     kit = kill_kit(
         """
@@ -42,7 +43,7 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
         jobs.job(name=name, max_attempts=3, timeout=60, lease=60)(work)
     """,
         after="app.on('settled')(lambda event: note('settled', event))" + visible_commits(database),
-        job={"workers": 3, "poll_ms": 50},
+        job={"workers": 3 if is_full else 4, "poll_ms": 50},  # after a full claim, a success goes with the next one
     )
     for job in kit.module.jobs.jobs:
         job.enqueue()
@@ -50,7 +51,8 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
     with Proxy(database.parsed) as proxy:
         worker = kit.start(url=proxy.url)
         kit.wait_for("middle", 3)
-        if isinstance(database, MySQL | Citus):  # a settlement is a transaction there, and sends no token
+        is_in_mariadbs_claim = is_full and database.dialect != "postgresql"
+        if isinstance(database, MySQL | Citus) or is_in_mariadbs_claim:  # a transaction, which sends no token
             proxy.after(b"SET state = 'succeeded'", then, commit=True)
         else:  # the next statement with this token settles: it is not renewed for a third of its lease
             proxy.after(table.one("succeeds").token.encode(), then)
