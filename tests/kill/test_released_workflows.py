@@ -118,7 +118,7 @@ def payout(of: str) -> None:
 @jobs.job(name="alarm", max_attempts=1, timeout=30)
 def alarm() -> None: ...
 
-@jobs.job(name="sleeper", max_attempts=3, timeout=60)
+@jobs.job(name="sleeper", max_attempts=3, timeout=60, lease=3)
 def sleeper(ctx: Context, receiver: int) -> None:
     payout.enqueue("the start")
     ctx.step("charge", list)
@@ -146,6 +146,7 @@ def poller(ctx: Context) -> None:
 
 
 @pytest.mark.sql
+@pytest.mark.usefixtures("database")
 def test_the_writes_that_format_2_has_saved_are_not_repeated(kill_kit: Callable[..., KillKit], tmp_path: Path) -> None:
     # contract: U27, S1
     kit = kill_kit(WRITERS, job={"poll_ms": 20})
@@ -160,9 +161,13 @@ def test_the_writes_that_format_2_has_saved_are_not_repeated(kill_kit: Callable[
         jobs.run_now(id)
         wait_until(lambda: (job := jobs.get(id)).claimed_at != claimed_at and job.state != "running", BOUND, kit.story)
 
+    def wait_for_payouts() -> None:
+        wait_until(lambda: {each.state for each in jobs.list(job="payout").items} == {"succeeded"}, BOUND, kit.story)
+
     first = kit.start().ready()
     jobs.run_now(sleeper)
     kit.wait_for("ship")
+    wait_for_payouts()
     first.kill()
     kit.release("ship")
     kit.start().ready()
@@ -170,7 +175,7 @@ def test_the_writes_that_format_2_has_saved_are_not_repeated(kill_kit: Callable[
     wait_until(lambda: jobs.get(sleeper).state == "pending", BOUND, kit.story)
     for id in sleeper, retrier, poller, poller, poller:
         wake(id)
-    wait_until(lambda: {each.state for each in jobs.list(job="payout").items} == {"succeeded"}, BOUND, kit.story)
+    wait_for_payouts()
 
     assert [jobs.get(id).state for id in (sleeper, retrier)] == ["succeeded", "succeeded"]
     payouts = Counter(each.what.removeprefix("payout of the ") for each in kit.effects() if each.what != "ship")
