@@ -41,12 +41,12 @@ def table(migrated_database: Database, bystanders: None) -> Iterator[JobTable]:
 
 def cancel(table: JobTable, id_: int, db: Store | None = None) -> State:
     db = db or table.db
-    return operation.run(db, cancel_one(db, id_))
+    return operation.run(db, lambda: cancel_one(db, id_))
 
 
 def joined(table: JobTable, id_: int, session: Session) -> State:
     """Cancel the job in the caller's transaction, which stays open."""
-    return operation.run(table.db, cancel_one(table.db, id_), session.connection())
+    return operation.run(table.db, lambda: cancel_one(table.db, id_), session.connection())
 
 
 def settlement(lease: LeaseRef, state: State, outcome: str, **values: Any) -> Settlement:
@@ -191,7 +191,7 @@ def test_the_record_ends_while_the_cancel_is_not_committed(
 
 
 def replay(table: JobTable, id_: int) -> None:
-    assert operation.run(table.db, bulk.change_one(Replay(table.db, {}), id_)).count == 1
+    assert operation.run(table.db, lambda: bulk.change_one(Replay(table.db, {}), id_)).count == 1
 
 
 @pytest.mark.parametrize("category", ["failed", "rejected"])

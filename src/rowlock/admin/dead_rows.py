@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from types import EllipsisType
 from typing import Any, TypedDict
 
@@ -15,7 +16,7 @@ from rowlock.store.admin.bulk import ProgressCallback
 from rowlock.store.admin.dead_rows import DeadRows, RowSelection, RowsResult
 from rowlock.store.connections.caller import Write
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import DbCall, Operation
+from rowlock.store.connections.operation import perform
 from rowlock.store.connections.registry import get_database
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.setup.app_view import AppView
@@ -81,19 +82,16 @@ def change_dead_rows(
     check_flags(dry_run=dry_run)
     selection = RowSelection(None if ids is ... else list(ids), checked_change_limit(limit))
     db, rows = find_dead_rows(app, name, database)
-    operation = rows.change(action, selection, dry_run=dry_run, by=checked_by(by), progress=progress)
+    operation = partial(rows.change, action, selection, dry_run=dry_run, by=checked_by(by), progress=progress)
     return Write(app._binding, db, operation, detached=True, has_changed=lambda result: bool(result) and not dry_run)
 
 
-def unless_queue_table[T](
-    app: AppView, db: Database, queue: object, action: Action, change: Operation[T]
-) -> Operation[T]:
-    """Run a replay or a purge of jobs. Raises `ArgumentError` for a `queue` that has only rows."""
+def refuse_queue_table(app: AppView, db: Database, queue: object, action: Action) -> None:
+    """Raise `ArgumentError` if a replay or a purge of jobs names a `queue` that has only rows."""
     if queue is not None and (advice := table_queue_advice(app, db, queue, action)):
         in_queue = records.Filter(values={"queue": queue})  # an enqueue can name any queue
-        if not (yield DbCall(lambda conn: records.list_(conn, db, filter=in_queue, limit=1, after=None))):
+        if not perform(lambda conn: records.list_(conn, db, filter=in_queue, limit=1, after=None)):
             raise ArgumentError(advice)
-    return (yield from change)
 
 
 def table_queue_advice(app: AppView, db: Database, queue: object, verb: str) -> str | None:

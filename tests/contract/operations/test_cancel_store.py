@@ -49,7 +49,7 @@ def frozen_table(migrated_database: Database, bystanders: None) -> Iterator[JobT
 
 
 def cancel(table: JobTable, id_: int, **options: Any) -> State:
-    return operation.run(table.db, cancel_one(table.db, id_, **options))
+    return operation.run(table.db, lambda: cancel_one(table.db, id_, **options))
 
 
 def carried(table: JobTable) -> list[int]:
@@ -116,7 +116,7 @@ def test_a_dry_run_changes_nothing(frozen_table: JobTable) -> None:
     assert cancel(frozen_table, id_, dry_run=True) is State.CANCELLED
     assert cancel(frozen_table, lease.id, dry_run=True) is State.RUNNING
     assert operation.run(
-        frozen_table.db, cancel_all(frozen_table.db, Filter(values={"job": "a"}), dry_run=True)
+        frozen_table.db, lambda: cancel_all(frozen_table.db, Filter(values={"job": "a"}), dry_run=True)
     ) == BulkResult(2, 0)
     assert (frozen_table.rows(), frozen_table.cancels()) == (before, {})
 
@@ -130,14 +130,14 @@ def test_a_filter_cancels_pending_and_running_jobs(frozen_table: JobTable) -> No
         *frozen_table.add(queue="b"),
         *frozen_table.add(queue="a", state="succeeded", finished_at=frozen_table.now()),
     ]
-    assert operation.run(frozen_table.db, cancel_all(frozen_table.db, Filter(values={"queue": "a"}))) == BulkResult(
-        453, 0
-    )
+    assert operation.run(
+        frozen_table.db, lambda: cancel_all(frozen_table.db, Filter(values={"queue": "a"}))
+    ) == BulkResult(453, 0)
     assert {row.state for row in frozen_table.rows(ids)} == {"cancelled"}
     assert list(frozen_table.cancels()) == [lease.id for lease in leases]
     assert [row.state for row in frozen_table.rows(left)] == ["pending", "succeeded"]
     assert operation.run(
-        frozen_table.db, cancel_all(frozen_table.db, Filter(values={"queue": "a"}, state=State.PENDING))
+        frozen_table.db, lambda: cancel_all(frozen_table.db, Filter(values={"queue": "a"}, state=State.PENDING))
     ) == BulkResult(0, 0)
 
 
@@ -253,9 +253,9 @@ def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(froze
     # contract: O4, L7
     held = [lease.id for lease in frozen_table.running(250)]
     lost = [lease.id for lease in frozen_table.running(250, lease=timedelta(seconds=1))]
-    assert operation.run(frozen_table.db, cancel_all(frozen_table.db, Filter(values={"job": "a"}))) == BulkResult(
-        500, 0
-    )
+    assert operation.run(
+        frozen_table.db, lambda: cancel_all(frozen_table.db, Filter(values={"job": "a"}))
+    ) == BulkResult(500, 0)
     frozen_table.clock.move(seconds=1)
     found: list[int] = []
     after: int | None = 0

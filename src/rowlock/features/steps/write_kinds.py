@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -17,7 +17,6 @@ from rowlock.store import schema
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import Filter
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import Operation
 from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import database_now
 from rowlock.store.sql_text import as_str
@@ -28,7 +27,9 @@ CLOCK_SLACK = timedelta(seconds=1)
 _job = schema.job.c
 
 
-def enqueue_once(db: Database, calls: Sequence[Call], enqueue: Operation[list[Enqueued]]) -> Operation[list[Enqueued]]:
+def enqueue_once(
+    db: Database, calls: Sequence[Call], enqueue: Callable[[], list[Enqueued]]
+) -> Callable[[], list[Enqueued]]:
     """`once` for an enqueue."""
     if (attempt := current.get()) is None:
         return enqueue
@@ -76,8 +77,8 @@ def signal_once(
     name: str,
     value: str,
     dedupe: str | None,
-    send: Operation[int],
-) -> Operation[int]:
+    send: Callable[[], int],
+) -> Callable[[], int]:
     """`once` for a signal to the job with this key or id. The operation returns the job's id."""
     began_at = db.clock.host_now()
     value_hash = hash(value)  # a kept write must not keep its value
@@ -93,7 +94,9 @@ def signal_once(
     return once(db, Repeatable(labels, (receiver, value, dedupe), int, send, is_visible, is_harmless=bool(dedupe)))
 
 
-def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], cancel: Operation[Any]) -> Operation[Any]:
+def cancel_once(
+    db: Database, jobs: int | Filter, options: Iterable[object], cancel: Callable[[], Any]
+) -> Callable[[], Any]:
     """`once` for a cancel. Its result is the state of the job with this id, or else a `BulkResult`.
 
     Only an equal cancel can hit a replacement, so one that differs stops no job.
@@ -104,8 +107,8 @@ def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], can
     def ids_of(result: Any) -> Sequence[int]:
         return [jobs] if isinstance(jobs, int) else result.ids
 
-    def operation() -> Operation[Any]:
-        result = yield from cancel
+    def operation() -> Any:
+        result = cancel()
         writes_of(attempt).cancelled.update((db.name, id) for id in ids_of(result))
         return result
 
@@ -125,4 +128,4 @@ def cancel_once(db: Database, jobs: int | Filter, options: Iterable[object], can
             labels = [f"made a change (jobs.cancel of {name!r})" for name in jobs.job_names]
         values = sorted((jobs.without("job") if jobs.job_names else jobs).values.items())
         content = [values, jobs.phase or jobs.state, jobs.ids, jobs.search and jobs.search.words, *options]
-    return once(db, Repeatable(labels, content, State | BulkResult, operation(), is_visible, may_differ=True))
+    return once(db, Repeatable(labels, content, State | BulkResult, operation, is_visible, may_differ=True))

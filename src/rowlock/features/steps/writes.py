@@ -28,7 +28,7 @@ from rowlock.features.steps.rows import Checkpoint
 from rowlock.model.attempts.steps import inside_step
 from rowlock.model.helpers.batched import batched
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import GET_CALLER, DbCall, Operation, RunOn
+from rowlock.store.connections.operation import RunOn, current_caller, perform
 from rowlock.store.types.claims import Claimed
 from rowlock.worker.attempts.stray_tasks import current, note_write
 
@@ -52,7 +52,7 @@ class Repeatable[T](NamedTuple):
     content: Iterable[object]
     """What tells it from other writes with this label."""
     result_type: Any
-    operation: Operation[T]
+    operation: Callable[[], T]
     is_visible: Callable[[T, Connection], bool]
     """Gets the result, and a connection of Rowlock's own. Returns whether the write has committed."""
     is_harmless: bool = False
@@ -64,9 +64,9 @@ class Repeatable[T](NamedTuple):
     is_void: Callable[[T], bool] = lambda _: False
     """Gets a saved result. Returns whether this attempt has undone the write, so that it must be made again."""
 
-    def unsaved(self) -> Operation[T]:
+    def unsaved(self) -> T:
         """Make the write, and tell the attempt that a later one would repeat it."""
-        result = yield from self.operation
+        result = self.operation()
         if result and not self.is_harmless:  # a cancel that has found no job is false
             note_write(self.labels[0])
         return result
@@ -80,7 +80,7 @@ class Place(Protocol):
         """Whether the attempt is ending."""
         ...
 
-    def is_behind(self, on: RunOn) -> Operation[bool]:
+    def is_behind(self) -> bool:
         """Return whether a saved step is still ahead."""
         ...
 
@@ -137,49 +137,47 @@ class Writes:
         self._db = db
         self._position = position
 
-    def once[T](self, db: Database, write: Repeatable[T]) -> Operation[T]:
+    def once[T](self, db: Database, write: Repeatable[T]) -> T:
         """Run a write, unless an earlier attempt has saved it."""
         if self._position is not None and self._position.is_leaving:
-            return (yield from write.unsaved())
-        # On SQLite, only such a read gets past the caller's write lock.
-        on = RunOn.OWN if (yield GET_CALLER) is None else RunOn.OUTSIDE_SNAPSHOT
+            return write.unsaved()
         kinds = [self._digest((db.name, label)) for label in write.labels]
         wait = self._digest([last_wait.get()])
         step = self._digest([last_step.get()])
         content = self._digest(write.content)
-        earlier = yield from self._load(db, on)
+        earlier = self._load(db)
         if any(earlier.values()):
             unmatched = [earlier[kind] for kind in kinds if kind in earlier]
-            is_behind = self._position is not None and (yield from self._position.is_behind(on))
+            is_behind = self._position is not None and self._position.is_behind()
             can_match = is_behind or write.has_all_content
             saved = _take(unmatched, wait, step, content, is_behind=is_behind) if can_match else None
             if saved is not None:
                 if not (is_behind or saved.step):
                     self._old_notes.append(saved.name)
                 result = msgspec.json.decode(saved.result, type=write.result_type)
-                return (yield from self._make(db, write, saved.name)) if write.is_void(result) else result
+                return self._make(db, write, saved.name) if write.is_void(result) else result
             if is_behind and not (write.is_harmless or write.may_differ):
                 self._refuse_repeat(write.labels[0], wait, unmatched)
         name = f"{notes.WRITE}{next(self._numbers):08}:{kinds[0]}:{wait}:{content}:{self._record.token}"
-        return (yield from self._make(db, write, f"{name}{_STEP_MARK}{step}"))
+        return self._make(db, write, f"{name}{_STEP_MARK}{step}")
 
-    def _make[T](self, db: Database, write: Repeatable[T], name: str) -> Operation[T]:
+    def _make[T](self, db: Database, write: Repeatable[T], name: str) -> T:
         if self._db is None and self._kept_bytes >= MAX_KEPT_BYTES:
-            return (yield from write.unsaved())
-        result = yield from write.operation
+            return write.unsaved()
+        result = write.operation()
         is_visible = None
-        if (yield GET_CALLER) is not None:
-            is_visible = (yield from self._join(db)) if db is self._db else partial(write.is_visible, result)
+        if current_caller() is not None:
+            is_visible = self._join(db) if db is self._db else partial(write.is_visible, result)
         encoded = msgspec.json.encode(result).decode()
         self._since_step[name] = _Unsaved(db, encoded, is_visible)
         self._kept_bytes += len(name) + len(encoded)
         return result
 
-    def _join(self, db: Database) -> Operation[Callable[[Connection], bool]]:
+    def _join(self, db: Database) -> Callable[[Connection], bool]:
         """Add a note to the caller's transaction. Return a function that tells whether it has committed."""
         name = f"{notes.JOINED}{next(self._numbers)}:{self._record.token}"
         self._joined_notes.append(name)
-        yield DbCall(lambda conn: notes.add_joined(conn, db, self._record, name))
+        perform(lambda conn: notes.add_joined(conn, db, self._record, name))
         return lambda conn: bool(notes.existing(conn, self._record.id, [name]))
 
     def _refuse_repeat(self, label: str, wait: str, unmatched: Iterable[list[_Earlier]]) -> None:
@@ -204,39 +202,40 @@ class Writes:
         self._to_save |= followed
         self._old_notes = []
 
-    def save(self) -> Operation[None]:
+    def save(self) -> None:
         """Save the writes that a step has followed, if they have committed. Raises `LeaseLost`."""
         for page in batched(list(self._to_save.items()), PAGE):
             committed: dict[str, str] = {}
             for name, write in page:
-                if write.is_visible is None or (yield DbCall(write.is_visible, RunOn.OWN, write.db)):
+                if write.is_visible is None or perform(write.is_visible, RunOn.OWN, write.db):
                     committed[name] = write.result
                 else:
                     self._uncommitted[name] = write
             if committed:
-                yield DbCall(partial(self._add, committed), RunOn.OWN)
+                perform(partial(self._add, committed), RunOn.OWN)
             for name, _ in page:
                 self._to_save.pop(name, None)  # a parallel step may have been faster
 
-    def end(self) -> Operation[None]:
+    def end(self) -> None:
         """`save` at the end of an attempt, by when a transaction that was open at its step may have committed."""
         self._to_save |= self._uncommitted
-        yield from self.save()
+        self.save()
         # A poller would pile up joined notes, and a note of format 2 would make it skip its call in every round.
         for page in batched(self._joined_notes + self._old_notes, PAGE):
-            yield DbCall(partial(notes.forget, id=self._record.id, names=page))
+            perform(partial(notes.forget, id=self._record.id, names=page))
 
     def _add(self, results: dict[str, str], conn: Connection) -> None:
         assert self._db is not None
         sql.save_writes(conn, self._db, self._record, results)
 
-    def _load(self, db: Database, on: RunOn) -> Operation[dict[str, list[_Earlier]]]:
+    def _load(self, db: Database) -> dict[str, list[_Earlier]]:
         record = self._record
         own_db = self._db or (db if db.name == self._database else None)
         # A job can have notes, but no saved step. `has_steps` misses those from format 2 and from later runs.
         may_have_notes = record.has_steps or record.attempt > 1 or record.run_number > 1
         if self._earlier is None and own_db is not None and may_have_notes:
-            saved: dict[str, str] = yield DbCall(lambda conn: notes.writes(conn, record), on, own_db)
+            # On SQLite, only such a read gets past the caller's write lock.
+            saved = perform(lambda conn: notes.writes(conn, record), RunOn.OUTSIDE_SNAPSHOT, own_db)
             earlier: dict[str, list[_Earlier]] = defaultdict(list)
             for name, result in sorted(saved.items()):
                 _, kind, wait, content, _ = name.removeprefix(notes.WRITE).split(":", 4)
@@ -260,13 +259,13 @@ def writes_of(attempt: Any) -> Writes:
     return attempt._writes  # noqa: SLF001
 
 
-def once[T](db: Database, write: Repeatable[T]) -> Operation[T]:
+def once[T](db: Database, write: Repeatable[T]) -> Callable[[], T]:
     """Return the operation of a write. In a handler, outside of its steps, it leaves out what is already saved."""
     attempt = current.get()
     if attempt is None or inside_step.get() is not None:
         return write.operation
     can_have_steps = attempt._is_in_handler and attempt.transaction is None and not attempt.record.is_row  # noqa: SLF001
-    return writes_of(attempt).once(db, write) if can_have_steps and attempt.ended is None else write.unsaved()
+    return partial(writes_of(attempt).once, db, write) if can_have_steps and attempt.ended is None else write.unsaved
 
 
 def _take(unmatched: list[list[_Earlier]], wait: str, step: str, content: str, *, is_behind: bool) -> _Earlier | None:

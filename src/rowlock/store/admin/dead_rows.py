@@ -14,7 +14,6 @@ import sqlalchemy as sa
 from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import ProgressCallback
-from rowlock.store.connections.operation import Operation
 from rowlock.store.foreign_keys import TableName
 
 
@@ -142,7 +141,7 @@ class DeadRows(Protocol):
         """The sentences that say which other subscriptions the rows may belong to. A change then needs ids."""
         ...
 
-    def page(self, *, limit: int, after: object, payloads: bool) -> Operation[DeadRowPage]:
+    def page(self, *, limit: int, after: object, payloads: bool) -> DeadRowPage:
         """Return the rows behind the id `after`, or from the start if that is None."""
         ...
 
@@ -154,6 +153,6 @@ class DeadRows(Protocol):
         dry_run: bool,
         by: str | None,
         progress: ProgressCallback | None,
-    ) -> Operation[RowsResult]:
+    ) -> RowsResult:
         """Replay or purge rows, and audit it. Run this on Rowlock's own connections."""
         ...

@@ -11,10 +11,10 @@ from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import Operation, atomically
+from rowlock.store.connections.operation import atomically
 
 
-def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
+def pause(db: Database, queue: str, *, by: str | None = None) -> bool:
     """Pause a queue, even if no job uses it yet. Return False if it was already paused."""
 
     def write(conn: Connection) -> bool:
@@ -24,10 +24,10 @@ def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]
         audit.write_entry(conn, db, Action.PAUSE, detail={"queue": queue}, by=by)
         return True
 
-    return (yield from atomically(db, write))
+    return atomically(db, write)
 
 
-def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
+def resume(db: Database, queue: str, *, by: str | None = None) -> bool:
     """Resume a queue. Return False if it wasn't paused."""
 
     def write(conn: Connection) -> bool:
@@ -37,7 +37,7 @@ def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool
         audit.write_entry(conn, db, Action.RESUME, detail={"queue": queue}, by=by)
         return True
 
-    return (yield from atomically(db, write))
+    return atomically(db, write)
 
 
 def paused_queues(conn: Connection, _db: Database) -> dict[str, datetime]:

@@ -20,7 +20,7 @@ from rowlock.model.attempts.steps import Compensation
 from rowlock.model.helpers.batched import batched
 from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.model.jobs.job import Job
-from rowlock.store.connections.operation import DbCall, Operation, RunOn
+from rowlock.store.connections.operation import RunOn, perform
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.own_cancels import stopping_or_cancelled
 from rowlock.store.sql_context import SqlContext
@@ -42,13 +42,13 @@ def may_be_lost(job: Job[Any, Any], request: EnqueueRequest, holder: KeyedJob) -
     return has_started and not request.debounce_ms and job._definition.command is None
 
 
-def check_joined(db: SqlContext, calls: Sequence[DroppedCall], own_id: int | None) -> Operation[None]:
+def check_joined(db: SqlContext, calls: Sequence[DroppedCall], own_id: int | None) -> None:
     """`check` in a caller's transaction, whose snapshot may hide a committed cancel."""
     if calls:
         hooks = db.dialect.enqueue
-        needs_own_connection = hooks.checks_keys_on_own_connection or (yield DbCall(hooks.keeps_snapshot))
+        needs_own_connection = hooks.checks_keys_on_own_connection or perform(hooks.keeps_snapshot)
         on = RunOn.OUTSIDE_SNAPSHOT if needs_own_connection else RunOn.CALLER
-        yield DbCall(partial(check, db=db, calls=calls, own_id=own_id), on)
+        perform(partial(check, db=db, calls=calls, own_id=own_id), on)
 
 
 def check(conn: Connection, db: SqlContext, calls: Sequence[DroppedCall], own_id: int | None) -> None:

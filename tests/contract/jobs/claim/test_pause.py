@@ -29,7 +29,7 @@ def app(app_factory: Callable[..., App], database: Database) -> App:
 
 
 def set_pause(table: JobTable, queue: str = "default", *, on: bool = True) -> bool:
-    return run(table.db, (pause.pause if on else pause.resume)(table.db, queue))
+    return run(table.db, lambda: (pause.pause if on else pause.resume)(table.db, queue))
 
 
 def polls(app: App, queue: str, number: int) -> None:

@@ -211,10 +211,10 @@ class Machine(RuleBasedStateMachine):
         declared, db = JobGroup().declare(job, max_attempts=most, timeout=1), self.db
         requests = [self._request(n, most, *item) for n, item in enumerate(items)]
         if door == "own":
-            answers = operation.run(db, enqueue(db, {declared: requests}))[declared]
+            answers = operation.run(db, lambda: enqueue(db, {declared: requests}))[declared]
         else:
             with self.engine.connect() as caller:
-                answers = operation.run(db, enqueue(db, {declared: requests}, caller), caller)[declared]
+                answers = operation.run(db, lambda: enqueue(db, {declared: requests}), caller)[declared]
                 caller.commit() if door == "joined" else caller.rollback()
         before = self.model.records
         if door == "rolled back":
@@ -358,7 +358,7 @@ class Machine(RuleBasedStateMachine):
         # The operator isn't the producer, so an enqueue after a cancel is a duplicate, and no refused replacement.
         with separate_caller(), self.engine.connect() as caller:
             try:
-                answer = operation.run(db, OPERATIONS[name][1](db, id_), None if door == "own" else caller)
+                answer = operation.run(db, lambda: OPERATIONS[name][1](db, id_), None if door == "own" else caller)
                 said = "done" if isinstance(answer, bulk.BulkResult) else str(answer)
             except KeyTaken:
                 said = "taken"

@@ -116,7 +116,7 @@ def test_a_write_is_repeated_after_an_idle_timeout(app: App) -> None:  # contrac
 
     @app.job
     def parent() -> None:
-        operation.run(db, operation.atomically(db, write))
+        operation.run(db, lambda: operation.atomically(db, write))
         written.set()
 
     parent.enqueue()
@@ -139,13 +139,13 @@ def test_a_write_waits_for_a_lock(migrated_database: Database, how: str) -> None
 
     def blocking() -> None:
         try:
-            operation.run(db, operation.atomically(db, write))
+            operation.run(db, lambda: operation.atomically(db, write))
             ends.append("written")
         except DatabaseBusy:
             ends.append("busy")
 
     async def awaiting() -> None:
-        await operation.arun(db, operation.atomically(db, write))
+        await operation.arun(db, lambda: operation.atomically(db, write))
         ends.append("written")
 
     async def on_the_loop() -> None:

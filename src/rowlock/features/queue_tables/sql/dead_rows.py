@@ -48,7 +48,7 @@ from rowlock.store.admin.dead_rows import (
     sum_row_results,
 )
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.operation import DbCall, Operation, RunOn
+from rowlock.store.connections.operation import RunOn, perform
 from rowlock.store.dialects.time_zones import as_utc
 from rowlock.store.driver_errors import server_message
 
@@ -127,7 +127,7 @@ class TableDeadRows:
 
     # --- the list -----------------------------------------------------------------------------------------
 
-    def page(self, *, limit: int, after: object, payloads: bool) -> Operation[DeadRowPage]:
+    def page(self, *, limit: int, after: object, payloads: bool) -> DeadRowPage:
         """Return the rows behind the id `after`, or from the start if that is None."""
 
         def read(conn: Connection) -> DeadRowPage:
@@ -138,7 +138,7 @@ class TableDeadRows:
             last = ids[limit - 1] if len(ids) > limit else None
             return DeadRowPage(rows, last, self._dead.description.name, self.warning)
 
-        return (yield DbCall(read, RunOn.OWN))
+        return perform(read, RunOn.OWN)
 
     def _ids_after(self, after: Any, limit: int, conn: Connection) -> list[Any]:
         """Return the next ids, each once. A dead-letter table without a primary key can have one several times."""
@@ -205,18 +205,18 @@ class TableDeadRows:
         dry_run: bool,
         by: str | None,
         progress: ProgressCallback | None,
-    ) -> Operation[RowsResult]:
+    ) -> RowsResult:
         """Replay or purge rows, and audit it. Run this on Rowlock's own connections."""
         self._refuse_guesses(action, selection)
-        given, references = yield DbCall(partial(self._prepare, action, selection.ids), RunOn.OWN)
+        given, references = perform(partial(self._prepare, action, selection.ids), RunOn.OWN)
         ids = None if given is None else list(given)
         run = _Run(action, by, references, dry_run, selection.limit, given)
         if ids is None:
-            page = yield DbCall(partial(self._ids_after, None, PAGE), RunOn.OWN)
-            while page and (yield from self._change_in_chunks(run, page, progress)):
-                page = yield DbCall(partial(self._ids_after, page[-1], PAGE), RunOn.OWN)
+            page = perform(partial(self._ids_after, None, PAGE), RunOn.OWN)
+            while page and self._change_in_chunks(run, page, progress):
+                page = perform(partial(self._ids_after, page[-1], PAGE), RunOn.OWN)
         else:
-            yield from self._change_in_chunks(run, ids, progress)
+            self._change_in_chunks(run, ids, progress)
             if not ids:  # the table is empty
                 ids = list(selection.ids or ())
                 run.results.append(RowsResult(0, not_dead=len(ids)))
@@ -252,26 +252,26 @@ class TableDeadRows:
             checked = None if ids is None else Counter(checked_ids(conn, self._dead, ids))
             return checked, self._read_references(conn, self._dead.table, is_move=is_move) if deletes else ()
 
-    def _change_in_chunks(self, run: _Run, ids: Sequence[Any], progress: ProgressCallback | None) -> Operation[bool]:
+    def _change_in_chunks(self, run: _Run, ids: Sequence[Any], progress: ProgressCallback | None) -> bool:
         """Change the rows with these ids. Return False once the limit is reached."""
         rest = list(ids)
         while rest and run.has_room(1):
             size = BATCH if run.limit is None else min(BATCH, run.limit - run.count)
             chunk = rest[:size]
             del rest[:size]
-            if not (yield from self._try_chunk(run, chunk)):
-                yield DbCall(partial(self._check_statements, run.action))
+            if not self._try_chunk(run, chunk):
+                perform(partial(self._check_statements, run.action))
                 for id_ in chunk:  # one refused row must not keep the others dead
-                    if not (yield from self._try_chunk(run, [id_])):
+                    if not self._try_chunk(run, [id_]):
                         run.results.append(RowsResult(0, conflicts=1))
             if progress is not None:
                 progress(run.count)
         return run.has_room(1)
 
-    def _try_chunk(self, run: _Run, ids: Sequence[Any]) -> Operation[bool]:
+    def _try_chunk(self, run: _Run, ids: Sequence[Any]) -> bool:
         """Change rows in one transaction. Return False if the database has refused that, so that nothing changed."""
         try:
-            chunk = yield DbCall(partial(self._change_chunk, run, ids), RunOn.OWN if run.dry_run else RunOn.CALLER)
+            chunk = perform(partial(self._change_chunk, run, ids), RunOn.OWN if run.dry_run else RunOn.CALLER)
         except Ignored:
             return False
         except DBAPIError as error:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from rowlock.errors import SafeError
 from rowlock.features.steps.attempt.exits import Exit, Leave, run_again
 from rowlock.features.steps.attempt.failures import Failure, Failures
-from rowlock.features.steps.attempt.journal import Journal, on_own_connection
+from rowlock.features.steps.attempt.journal import Journal
 from rowlock.features.steps.attempt.order import Order
 from rowlock.features.steps.rows import CALLS, Checkpoint, StepKind, StepStatus, key_of
 from rowlock.features.steps.writes import Writes
 from rowlock.model.attempts.outcomes import Retry
 from rowlock.model.attempts.stop import StopReason
-from rowlock.store.connections.operation import Operation
+from rowlock.store.connections.operation import RunOn, perform
 from rowlock.store.jobs import deadlines
 from rowlock.worker.attempts.running_job import RunningJob
 
@@ -41,22 +41,22 @@ class Gate:
         self.has_cancelled = False
         """Whether the handler has cancelled a step."""
 
-    def find(self, name: str, kind: StepKind, caught: list[Failure] | None = None) -> Operation[Checkpoint | None]:
+    def find(self, name: str, kind: StepKind, caught: list[Failure] | None = None) -> Checkpoint | None:
         """Return the saved step with this name. If work remains for it, check first that the attempt may go on.
 
         `caught` has the failures that the handler could have seen when it took the step, by default all so far.
         """
         caught = list(self._failures.unsaved) if caught is None else caught
-        yield from self._journal.load()
+        self._journal.load()
         saved = self._journal.peek(name, kind)
         if saved is None or not saved.is_over:
-            yield from self.go_on(name, kind, caught)
+            self.go_on(name, kind, caught)
         return saved
 
-    def go_on(self, name: str, kind: StepKind, caught: list[Failure]) -> Operation[None]:
+    def go_on(self, name: str, kind: StepKind, caught: list[Failure]) -> None:
         """Check that the attempt may do a step's work, and save the failures that the handler has gone past."""
         self._running.context.raise_if_lost()
-        yield from self._writes.save()
+        self._writes.save()
         may_stop = kind is not StepKind.COMPENSATION  # a cancel needs it, to undo the step before it
         if (may_stop and self._accept_stop()) or (self._exit.rewind and key_of(name, kind) not in self._order.led_by):
             self._order.note_next(name, kind)
@@ -67,9 +67,9 @@ class Gate:
         self._order.note_next(name, kind)
         if kind is not StepKind.PATCH:
             self._order.note_new_work()
-        yield from self._failures.save_caught(caught)
+        self._failures.save_caught(caught)
         if may_stop and self.has_deadline:
-            yield from self._leave_if_overdue()
+            self._leave_if_overdue()
         # Crash suspects run one at a time. Without leaving, long jobs would also resume one at a time.
         if may_stop and (self._accept_stop() or (self._journal.has_checkpoint and self._journal.record.suspect)):
             self._exit.leave(run_again())
@@ -79,7 +79,7 @@ class Gate:
             and self._order.follows_patch(key_of(name, kind))
             and len(self._journal.notes.begun) <= MAX_BEGUN
         ):
-            yield from self._journal.notes.save_begun()
+            self._journal.notes.save_begun()
 
     def _accept_stop(self) -> bool:
         """Return whether the handler has been asked to stop. If so, the caller must leave.
@@ -94,9 +94,9 @@ class Gate:
             backend.has_stopped = True
         return True
 
-    def _leave_if_overdue(self) -> Operation[None]:
-        is_overdue = yield on_own_connection(
-            lambda conn: deadlines.is_overdue(conn, self._journal.db, self._journal.record.id)
+    def _leave_if_overdue(self) -> None:
+        is_overdue = perform(
+            lambda conn: deadlines.is_overdue(conn, self._journal.db, self._journal.record.id), RunOn.OWN
         )
         if is_overdue:
             self._exit.leave(run_again())  # no claim takes the job again, and the expirer ends it

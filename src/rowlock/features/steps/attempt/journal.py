@@ -7,7 +7,6 @@ from operator import attrgetter
 from typing import Any
 
 import msgspec
-from sqlalchemy.engine import Connection
 
 from rowlock.errors import CorruptPayload, SignalTimeout, StepError, StepFailed
 from rowlock.features.steps import sql
@@ -18,7 +17,7 @@ from rowlock.model.attempts.steps import POINT
 from rowlock.model.helpers.validation import with_stop
 from rowlock.model.payload import saved_types
 from rowlock.model.payload.codec import WireType
-from rowlock.store.connections.operation import DbCall, Operation, RunOn
+from rowlock.store.connections.operation import RunOn, perform
 from rowlock.worker.attempts.running_job import RunningJob, StepFlag
 
 MAX_STEPS = 10_000
@@ -91,14 +90,16 @@ class Journal:
         """Whether the job has compensations, or its run has passed the point of no return."""
         return bool(self.outstanding) or POINT_KEY in self
 
-    def load(self, on: RunOn = RunOn.OWN) -> Operation[dict[Key, Checkpoint]]:
+    def load(self) -> dict[Key, Checkpoint]:
         """Return the saved steps. They are read once, and again after `mark_in_doubt`."""
         if self._steps is None or self._in_doubt:
             db = self.db
             record = self.record
             in_doubt = self._in_doubt and self._steps is not None
-            saved: sql.Saved = yield DbCall(
-                lambda conn: sql.reload(conn, db, record) if in_doubt else sql.load(conn, db, record.id), on, db
+            saved = perform(
+                lambda conn: sql.reload(conn, db, record) if in_doubt else sql.load(conn, db, record.id),
+                RunOn.OUTSIDE_SNAPSHOT,
+                db,
             )
             if in_doubt and saved.steps != self._steps:  # the write was committed
                 self._checkpointed()
@@ -118,9 +119,9 @@ class Journal:
         """Tell the attempt that the job is a saga, or is about to become one."""
         self._running.report(StepFlag.SAGA)
 
-    def save(self, step: Checkpoint) -> Operation[None]:
+    def save(self, step: Checkpoint) -> None:
         """Commit a checkpoint. Raises `LeaseLost`."""
-        yield on_own_connection(lambda conn: sql.save(conn, self.db, self.record, step))
+        perform(lambda conn: sql.save(conn, self.db, self.record, step), RunOn.OWN)
         self.saved(step)
 
     def saved(self, step: Checkpoint) -> None:
@@ -144,11 +145,6 @@ class Journal:
                 f"Step {name!r} would raise the job's saved results above {MAX_BYTES // 2**20} MiB. Store the data "
                 "elsewhere, and return its id."
             )
-
-
-def on_own_connection(work: Callable[[Connection], Any]) -> DbCall:
-    """Return a call that runs on Rowlock's own connection."""
-    return DbCall(work, RunOn.OWN)
 
 
 def result_of(step: Checkpoint, codec: WireType[Any]) -> Any:

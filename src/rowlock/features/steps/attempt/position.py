@@ -9,7 +9,6 @@ from rowlock.features.steps.attempt.journal import Journal
 from rowlock.features.steps.attempt.order import Order
 from rowlock.features.steps.attempt.turns import Turns
 from rowlock.features.steps.rows import Checkpoint
-from rowlock.store.connections.operation import Operation, RunOn
 
 
 @dataclass
@@ -26,10 +25,10 @@ class Position:
         """Whether the attempt is ending. A write then comes from a `finally` block, and belongs to each wait."""
         return self._exit.reason is not None or self._turns.has_ended
 
-    def is_behind(self, on: RunOn) -> Operation[bool]:
+    def is_behind(self) -> bool:
         """Return whether an earlier attempt has got further than this one is."""
         if not self._journal.is_loaded:
-            yield from self._journal.load(on)
+            self._journal.load()
         return self._order.is_behind
 
     def next_step(self) -> Checkpoint:

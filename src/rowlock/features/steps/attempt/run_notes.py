@@ -10,7 +10,7 @@ import msgspec
 from rowlock.features.steps import notes, sql
 from rowlock.features.steps.attempt.exits import Check, Exit
 from rowlock.features.steps.rows import CALLS, STOPPED_BY, Begun, Checkpoint, StepKind
-from rowlock.store.connections.operation import DbCall, Operation, RunOn
+from rowlock.store.connections.operation import RunOn, perform
 from rowlock.worker.attempts.running_job import RunningJob
 
 _BEGUN = msgspec.json.Decoder(dict[str, Begun])
@@ -50,17 +50,17 @@ class RunNotes:
         if step.kind in CALLS and step.is_over:
             self.begun.pop(step.name, None)
 
-    def save_begun(self) -> Operation[None]:
+    def save_begun(self) -> None:
         """Write the calls that have begun. Raises `LeaseLost`."""
         if self._has_new_begun and self.begun:
-            yield from self._save(lambda: {notes.BEGUN: msgspec.json.encode(self.begun.copy()).decode()})
+            self._save(lambda: {notes.BEGUN: msgspec.json.encode(self.begun.copy()).decode()})
 
-    def save_stop(self, check: Check) -> Operation[None]:
+    def save_stop(self, check: Check) -> None:
         """Write that this check has stopped the job, so that a forced replay overrules it. Raises `LeaseLost`."""
-        yield from self._save(lambda: {notes.STOP: notes.STOPPED, STOPPED_BY: check.value})
+        self._save(lambda: {notes.STOP: notes.STOPPED, STOPPED_BY: check.value})
 
-    def _save(self, values: Callable[[], dict[str, str]]) -> Operation[None]:
-        yield DbCall(lambda conn: sql.note_of_run(conn, self._db, self._record, values), RunOn.OWN)
+    def _save(self, values: Callable[[], dict[str, str]]) -> None:
+        perform(lambda conn: sql.note_of_run(conn, self._db, self._record, values), RunOn.OWN)
 
 
 def _begun_calls(noted: Mapping[str, str]) -> dict[str, Begun]:
