@@ -1,7 +1,5 @@
 """Builds the README for PyPI, where relative links lead nowhere."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

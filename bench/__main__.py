@@ -1,7 +1,5 @@
 """`python -m bench`: everything that the performance page says, measured again here."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import importlib.util

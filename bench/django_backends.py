@@ -1,7 +1,5 @@
 """Django's tasks on Rowlock, django-tasks-db and django-ox: the same project, database and concurrency."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -3,8 +3,6 @@
 The clock runs from the first handler call to the moment when no row is unsettled, seen from outside.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

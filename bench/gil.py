@@ -13,8 +13,6 @@ A case is DATABASE:HANDLERS:CALL_SECONDS, and then any of these words, as in `po
 The calls sleep without releasing the GIL. They need no CPU, so all cases run at once, each in a process of its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import io

@@ -3,8 +3,6 @@
 `python -m bench.idle_tenants URL` measures in a database of your own, such as one on Citus. It keeps the schemas.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

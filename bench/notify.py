@@ -1,7 +1,5 @@
 """What notifications cost on PostgreSQL, which commits notifying transactions one at a time."""
 
-from __future__ import annotations
-
 import multiprocessing
 import statistics
 import time

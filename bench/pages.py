@@ -1,7 +1,5 @@
 """How long each page of the dashboard takes with millions of records."""
 
-from __future__ import annotations
-
 import re
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Where the bench works: a SQLite file, and a database of its own on each server that is there."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -3,8 +3,6 @@
 It needs `pgbouncer`, and tests/ on the path. The CPU time is this process's, without the server's and the pooler's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

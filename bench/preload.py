@@ -4,8 +4,6 @@ The program imports pandas and scikit-learn if they are installed, and else Djan
 holds a million strings. Each worker has four slots.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

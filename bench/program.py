@@ -1,7 +1,5 @@
 """The program under measurement: one no-op job. `python -m bench.program URL SLOTS` works until it is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Where measurements go: a line for people, and a line of JSON in a file that later runs can go on from."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """How fast a worker drains one schema alone, and beside idle ones: `python -m bench.schemas`."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Temporary servers with durable commits. Nobody else uses them, so all of their work belongs to the measurement."""
 
-from __future__ import annotations
-
 from support import own
 
 

@@ -3,8 +3,6 @@
 SQLite in memory is the worst case, because its statements take the least time.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Generator

@@ -3,8 +3,6 @@
 Each case gets a throw-away server, so that no other work is counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from contextlib import closing

@@ -5,8 +5,6 @@ use in that time is subtracted. The worker runs in this process. DBOS's children
 start in their parent's process. Signals come from a client with its own connections, as from a web server.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import random

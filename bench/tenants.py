@@ -1,7 +1,5 @@
 """How long the dashboard's pages take when they cover many tenant schemas."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import threading

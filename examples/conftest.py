@@ -1,7 +1,5 @@
 """Runs a test on each of the four databases. A server that can't be reached is skipped, and the last lines say so."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -9,8 +9,6 @@ Rowlock's job table declares that finished jobs are kept for 7 days, and every w
 a key is a duplicate for 24 hours. Both times count from the enqueue, so the second can't be longer than the first.
 """
 
-from __future__ import annotations
-
 import os
 from datetime import UTC, date, datetime
 

@@ -13,8 +13,6 @@ What no database can do is to take back what a mail server has accepted. A lette
 again, with the same Message-ID, by which the receiver drops the second one. test_mailer.py tests this without a server.
 """
 
-from __future__ import annotations
-
 import os
 import smtplib
 import sys

@@ -1,7 +1,5 @@
 """An order that survives crashes and waits for a person, without a slot: `python examples/orders.py`."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -11,8 +11,6 @@ paid. A worker sends it until the receiver has accepted it: at least once, each 
 the receiver answered is written in the transaction that ends the job: exactly once.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading

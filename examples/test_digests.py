@@ -1,7 +1,5 @@
 """How digests.py is tested: `pytest examples/test_digests.py`. Each test runs on all four databases."""
 
-from __future__ import annotations
-
 import digests
 import pytest
 from digests import request_digest, send_digest

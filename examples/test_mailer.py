@@ -4,8 +4,6 @@ A test case has a SQLite file of its own. Letters are claimed and settled there 
 remembered in memory, in place of the row locks. `@pytest.mark.rowlock("postgresql")` runs a test on a server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from email.message import EmailMessage
 from typing import Any

@@ -1,7 +1,5 @@
 """How orders.py is tested: `pytest examples/test_orders.py`. Two weeks pass in a moment."""
 
-from __future__ import annotations
-
 import orders
 import pytest
 import sqlalchemy as sa

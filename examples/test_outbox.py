@@ -1,7 +1,5 @@
 """How outbox.py is tested: `pytest examples/test_outbox.py`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field

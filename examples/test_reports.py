@@ -1,7 +1,5 @@
 """How reports.py is tested: `pytest examples/test_reports.py`. Each test runs on all four databases."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

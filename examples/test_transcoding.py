@@ -4,8 +4,6 @@ That rows of one key do not run side by side is Rowlock's to test. Yours are the
 that you mean.
 """
 
-from __future__ import annotations
-
 import pytest
 import transcoding
 from sqlalchemy.orm import Session

@@ -10,8 +10,6 @@ database, so nobody can fill the machines with the videos of one account. Anothe
 process serves such a queue, and a second one is refused. test_transcoding.py tests the handler and its key.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import datetime

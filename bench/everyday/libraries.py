@@ -1,7 +1,5 @@
 """The same program, written for Rowlock and for each of its peers."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

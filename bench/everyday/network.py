@@ -1,7 +1,5 @@
 """A TCP proxy that makes a local server as distant as one in another availability zone, or reads its replies."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import threading

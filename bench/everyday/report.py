@@ -1,7 +1,5 @@
 """The results as a chart and as tables. `python -m bench.everyday.report RESULTS` puts them into the docs."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -1,7 +1,5 @@
 """One run of a scenario: this process enqueues, and a worker process runs the jobs."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The process of one row. It reads its task from `runs.py` as JSON, and writes the costs to the same folder."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

@@ -4,8 +4,6 @@ It keeps Rowlock's main guarantees. It claims only for free slots, commits each 
 checks token and lease in the settlement. It has no priorities, pauses, timeouts, renewals, limits, fairness or log.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Sequence

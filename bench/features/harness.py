@@ -1,7 +1,5 @@
 """The tools of a scenario: an application, the sizes, and a block that is measured."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """Count the statements, pages and CPU time of this process, its children and its database. It needs Linux."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Summarize the rounds of a row, and format them as a line."""
 
-from __future__ import annotations
-
 import statistics
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run each row in its own process and database, on this checkout's source and in turn on another's."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Stored jobs for the rows that read them. They are written with SQL, because a worker would take too long."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

@@ -1,7 +1,5 @@
 """Count PostgreSQL's statements on the wire. `pg_stat_statements` of version 15 misses a prepared BEGIN or COMMIT."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 ENDS_OF_STATEMENTS = b"CE"

@@ -1,7 +1,5 @@
 """Runs each combination of library, workers and rate. They mostly wait, so they run side by side."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

@@ -4,8 +4,6 @@
 mostly wait. It exits with 1 if one finishes fewer than 80 jobs, or loses a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """The same jobs and slots, written for Rowlock and for Procrastinate. All other settings are the defaults."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The aims and the chart. `python -m bench.overload.report RESULTS` puts the chart into the docs."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

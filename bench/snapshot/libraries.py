@@ -1,7 +1,5 @@
 """The same empty job for Rowlock and its peers. `python -m bench.snapshot.libraries LIBRARY URL` is a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

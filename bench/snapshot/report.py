@@ -1,7 +1,5 @@
 """The chart and the table. `python -m bench.snapshot.report RESULTS` puts them into the docs."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

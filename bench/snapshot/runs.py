@@ -1,7 +1,5 @@
 """One run: this process enqueues a batch, waits until a worker has started all of it, and enqueues the next."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """How articles.py is tested: `pytest examples/articles`. Each test runs on all four databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Run the tasks of another library as jobs. `rowlock.celery` needs these functions, besides the rest of the API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Alembic 1.18 and newer load `plugin` through an entry point, for every command. 
 this module imports little. Older versions have no plugins, and rely on `register`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from functools import cache

@@ -6,8 +6,6 @@ The exit code is 0 without violations, 1 with violations, and 2 if the run could
 A run that had to excuse too much prints INCONCLUSIVE. That is no violation, but it proves nothing about timing.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -4,8 +4,6 @@ The run arms an aim by creating a file. A worker that reaches the place deletes 
 disarms it by deleting the file, too. So both always agree on whether it has fired.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import sqlite3

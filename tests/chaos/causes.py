@@ -1,7 +1,5 @@
 """What can explain a lost lease, a repeated run or a late reaction. Standard library only."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """A job that continues as new, and a sender whose signals race with its continuations and with its end."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 `PYTHONPATH=tests python -m chaos.checker FOLDER` checks a finished run again.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A Citus cluster whose schemas move between its nodes."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from contextlib import ExitStack

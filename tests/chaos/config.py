@@ -1,7 +1,5 @@
 """The numbers of the workload, and the configuration of a process. The run logs them for the checker."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

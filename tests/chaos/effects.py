@@ -1,7 +1,5 @@
 """The effects log: a file of JSON lines for each process, outside of the database under test."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Decides when each fault happens."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping

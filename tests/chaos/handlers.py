@@ -11,8 +11,6 @@ dead      raise Dead                    dead-once  the same, but only once, so t
 hang      run for `seconds`, which the job's other attempts then don't
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

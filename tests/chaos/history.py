@@ -4,8 +4,6 @@ There are two clocks. The log has the monotonic clock of the workers' machine, a
 `History.local` converts, and is off by at most `History.clock_error`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -3,8 +3,6 @@
 Each proxy has its own process. As threads of the run, they would wait for the GIL until leases expire.
 """
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Keep the workload from saturating the machine. Otherwise stalls would excuse the whole time without faults."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 A worker can't measure them itself. Its own slowness, such as a blocked event loop, would count as a stall.
 """
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

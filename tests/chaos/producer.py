@@ -1,7 +1,5 @@
 """Enqueues as a web application would. It logs each request before sending it, and then the reply."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Writes report.html: one file without scripts, with the verdicts and a timeline of faults and throughput."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The phases of a run: start, warm up, work without faults, inject faults, drain, and copy the tables."""
 
-from __future__ import annotations
-
 import faulthandler
 import inspect
 import math

@@ -16,8 +16,6 @@ overrun       take a step that lasts beyond the deadline
 A child's item is its parent's, a slash and a number. Each job of a family has a key that begins with the root's item.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -3,8 +3,6 @@
 A scenario logs one event for each round, with what it asked for, when, and what the answer was.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads the tables with plain SQL: the backlog during a run, and a copy for the checker at its end."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The jobs of the spot checks. They have a queue without a backlog, and the other rules don't judge them."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import time

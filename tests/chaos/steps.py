@@ -3,8 +3,6 @@
 An order has a call, a transaction, three children, two signals and a sleep. A shipment is cancelled among its children.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from contextlib import suppress

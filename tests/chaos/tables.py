@@ -1,7 +1,5 @@
 """The application's own tables."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from sqlalchemy import orm
 from sqlalchemy.dialects import mysql

@@ -1,7 +1,5 @@
 """The databases that a run can use. To add one, subclass `Target` and name it in `TARGETS`."""
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 import tempfile

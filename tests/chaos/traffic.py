@@ -1,7 +1,5 @@
 """What the producers enqueue. Each function yields one round of a feature's requests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

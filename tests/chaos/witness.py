@@ -1,7 +1,5 @@
 """What a worker logs about itself: that it has started, and which outcomes it has reported as stored."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

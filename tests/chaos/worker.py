@@ -1,7 +1,5 @@
 """`rowlock run` for the workload, with aimed faults, frequent sweeps, early bookmarks and a settable wall clock."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import signal

@@ -1,7 +1,5 @@
 """A rollback doesn't undo what a worker remembers. So the same worker must finish its work after a failed write."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

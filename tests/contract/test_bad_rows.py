@@ -1,7 +1,5 @@
 """Whatever a column holds, the worker, the commands and the dashboard go on."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A test sees nothing of the test that had its database before."""
 
-from __future__ import annotations
-
 import pytest
 
 from support.databases import Database

@@ -1,7 +1,5 @@
 """The ids, the zones and the SQL mode that a run asks for are in force. tests/tooling/test_ci.py shows a landing's."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from zoneinfo import ZoneInfo

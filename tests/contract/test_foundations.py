@@ -1,7 +1,5 @@
 """The rules of docs/is-it-for-me/foundations.md that no other test states as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path

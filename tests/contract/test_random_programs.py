@@ -1,7 +1,5 @@
 """Random programs keep the docs' promises; see tests/programs/__init__.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Each rule that `App(strict=True)` changes, beside its default."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any

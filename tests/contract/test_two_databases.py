@@ -1,7 +1,5 @@
 """A declaration concerns only its own database, even if another has a table, a job or a schedule of the same name."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing

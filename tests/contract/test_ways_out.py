@@ -1,7 +1,5 @@
 """A program meets an error, does what its message says, and then works."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

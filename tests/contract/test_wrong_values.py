@@ -1,7 +1,5 @@
 """Pass wrong values to every public method, whatever its annotations say. A new method is called, too (O11)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Every code block of README.md and docs/ runs. support/pages.py lists the markers that a page may use."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

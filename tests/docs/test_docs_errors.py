@@ -1,7 +1,5 @@
 """docs/reference/errors.md has every error that there is, and no other."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

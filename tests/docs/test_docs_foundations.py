@@ -1,7 +1,5 @@
 """Each rule on the page "Foundations" points to the tests that are marked with it, and to a folder that exists."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """settings.md has every setting, with its default and its bounds; job-options.md has every option."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """contributing/sql.md shows the SQL that the code builds, and the two tables.md have every table and column."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from pathlib import Path

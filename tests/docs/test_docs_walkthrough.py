@@ -1,7 +1,5 @@
 """The pages that follow a job and a workflow name functions that exist, in the files that they name."""
 
-from __future__ import annotations
-
 import pkgutil
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The most used calls have an example in their docstring, and each example runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

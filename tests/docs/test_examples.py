@@ -1,7 +1,5 @@
 """The programs in examples/ run as documented on every database, and their own tests pass."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

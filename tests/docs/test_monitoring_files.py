@@ -1,7 +1,5 @@
 """The alerts and the Grafana dashboard use metrics that exist, and the alerts fire when they should (H6)."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

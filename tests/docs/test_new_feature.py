@@ -1,7 +1,5 @@
 """The example feature of contributing/add-a-feature.md works in a copy of the package."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Each batch callback runs once with the right counts, despite kills and operator actions (P3)."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """`rowlock run --burst`, and `--concurrency` beside the settings (K1, M1)."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Cancelling jobs whose worker is running, killed or frozen."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 

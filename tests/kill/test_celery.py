@@ -1,7 +1,5 @@
 """Celery's tasks in a real `celery worker`: pools, time limits, crashes, Django, and the move from a broker."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

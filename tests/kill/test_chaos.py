@@ -1,7 +1,5 @@
 """`make chaos` catches a broken Rowlock, and leaves somebody's server as it was."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

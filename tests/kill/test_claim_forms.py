@@ -1,7 +1,5 @@
 """Recovery of rows held by row locks, advisory locks and leases when workers die (C)."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta
 from typing import Any

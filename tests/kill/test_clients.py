@@ -1,7 +1,5 @@
 """A client that is killed before its commit leaves no jobs (E2)."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

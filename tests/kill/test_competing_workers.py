@@ -1,7 +1,5 @@
 """Several processes share a queue without duplicate starts or errors (C2, K1)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs of killed workers run again, and the lost attempt counts."""
 
-from __future__ import annotations
-
 import random
 import time
 

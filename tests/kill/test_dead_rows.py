@@ -1,7 +1,5 @@
 """A replay of dead rows that is killed beside a running worker loses no row, and doubles none (Q16)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Debounce keeps its guarantees with eight enqueuers, rollbacks, retries and killed workers (E10)."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

@@ -1,7 +1,5 @@
 """The demo on a machine that is so busy that its last worker needs seconds to exit."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

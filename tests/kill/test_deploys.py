@@ -1,7 +1,5 @@
 """Two versions of one program in real processes, during a rolling deploy and its rollback (S7)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Django's transactional tasks write exactly once, although workers are killed and the database restarts."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

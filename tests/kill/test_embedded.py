@@ -1,7 +1,5 @@
 """A worker embedded in a user's program handles no signals, stops when asked, and leaks nothing (M6, H3)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

@@ -1,7 +1,5 @@
 """The health endpoint of `rowlock run`, as probes and Prometheus see it (H1, H6)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The code for Django, Flask, FastAPI and Celery in the guides and the examples, under a real worker with faults."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """The demo on a busy machine, where its main process falls behind its workers."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sqlite3

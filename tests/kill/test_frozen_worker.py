@@ -1,7 +1,5 @@
 """A worker that freezes for longer than its lease loses its jobs and changes nothing."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A full garbage collection stops a worker, so `rowlock run` keeps its imports out of it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

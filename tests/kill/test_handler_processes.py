@@ -1,7 +1,5 @@
 """Sync handlers in separate processes, which are killed at their deadline (R3)."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import signal

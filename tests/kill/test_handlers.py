@@ -1,7 +1,5 @@
 """A misbehaving handler fails only its own attempt (R3, R4)."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 

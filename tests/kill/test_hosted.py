@@ -3,8 +3,6 @@
 A profile also has settings that operators often add, so it is harsher than the service that it is named after.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

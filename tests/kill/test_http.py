@@ -1,7 +1,5 @@
 """`rowlock run` in the modes `all` and `api`, which serve an ASGI app on the worker's loop (M3, M4, M5, M6)."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

@@ -1,7 +1,5 @@
 """A supervisor replaces a process whose handler hangs. Its job keeps its lock until then, and is retried (R3, K1)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

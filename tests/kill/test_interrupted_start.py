@@ -1,7 +1,5 @@
 """A connection that breaks at any point of a worker's start is an outage, which `rowlock run` waits for."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """A healthy job never starts twice, however long it runs and whatever it does to its process (L4, L5)."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 

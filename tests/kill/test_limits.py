@@ -1,7 +1,5 @@
 """Locks, limits and rates hold over several workers, whatever happens to them (F1 to F4)."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

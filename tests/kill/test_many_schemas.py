@@ -1,7 +1,5 @@
 """Real workers for a list of schemas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Middleware, `retry_on` and the reports of dead jobs, in handler processes and after a kill."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connections that break or go silent during a claim or a settlement (L1, K2)."""
 
-from __future__ import annotations
-
 import socket
 import time
 

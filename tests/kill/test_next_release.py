@@ -1,7 +1,5 @@
 """A dress rehearsal of the next upgrade, with real processes under load (S1). See tests/upgrade/next_release.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An interrupted job with one attempt is dead, and the reports warn that it may be half done (J1, M6)."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

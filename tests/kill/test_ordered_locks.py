@@ -1,7 +1,5 @@
 """Ordered locks keep their order over several workers, with failures, cancels and kills (F7)."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 

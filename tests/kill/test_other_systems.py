@@ -1,7 +1,5 @@
 """Windows and macOS, by imitation only: see support/imitation (K10)."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

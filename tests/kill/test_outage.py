@@ -1,7 +1,5 @@
 """Workers recover from database outages (K2)."""
 
-from __future__ import annotations
-
 import time
 
 import psutil

@@ -1,7 +1,5 @@
 """A job that kills its process ends up dead and takes no other job with it (C5)."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The views that answer 202 and are polled, under a real worker with faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

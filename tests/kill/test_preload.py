@@ -1,7 +1,5 @@
 """`rowlock run --preload`: handler processes are forks of the imported program (K11)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

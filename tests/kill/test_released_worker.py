@@ -1,7 +1,5 @@
 """A worker of each released version runs on the newest tables, beside a new worker (S1). Its source comes from git."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

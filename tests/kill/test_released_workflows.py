@@ -1,7 +1,5 @@
 """Workflows that wait in a released version's database finish, with its workers and today's in turn."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

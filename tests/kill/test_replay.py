@@ -1,7 +1,5 @@
 """A bulk replay that is killed halfway keeps its progress, and the next replay does the rest (O2)."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """examples/reports.py under `rowlock run`: its lease is renewed, and after `kill -9` the row returns when it ends."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The system has no thread, process or file descriptor for a while. The worker says so, and recovers (K2, H1)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

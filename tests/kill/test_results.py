@@ -1,7 +1,5 @@
 """Results of jobs whose workers are killed (P1)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A workflow that resumes after a kill, or in another process, repeats and skips nothing (U27, U28, U31)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

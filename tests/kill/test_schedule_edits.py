@@ -1,7 +1,5 @@
 """Four workers are killed at random, while schedules are edited and a deploy is rolled back (T5, T10, T13)."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Each scheduled run is enqueued exactly once while schedulers are killed repeatedly (T5)."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """On SQLite, advisory locks live in one process. A second process is refused until the first is gone (C6)."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

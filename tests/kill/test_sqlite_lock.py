@@ -1,7 +1,5 @@
 """While another process locks the SQLite file for seconds, the worker waits, and then continues (K2)."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

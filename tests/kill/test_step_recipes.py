@@ -1,7 +1,5 @@
 """The workflows of the README, the guides and the examples, under a real worker with faults."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A killed job goes on after its saved steps, on a thread and in a handler process (U1, U4)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

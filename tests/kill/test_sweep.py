@@ -1,7 +1,5 @@
 """Another worker resumes a killed worker's sweep when the lease expires (N3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

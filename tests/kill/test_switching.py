@@ -1,7 +1,5 @@
 """The commands and options of the pages on switching, taken from their tables, under a real worker."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

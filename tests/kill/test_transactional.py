@@ -1,7 +1,5 @@
 """Workers that die in the middle of a transactional handler: its effects happen exactly once."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -4,8 +4,6 @@ Once with this interpreter, and once from a clean clone with a virtual environme
 The README's example is followed from a wheel, on servers with passwords.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

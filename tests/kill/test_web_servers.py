@@ -1,7 +1,5 @@
 """Enqueue under real web servers, in their forking, threaded and green modes (E8)."""
 
-from __future__ import annotations
-
 import http.client
 import importlib.util
 import os

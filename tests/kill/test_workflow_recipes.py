@@ -1,7 +1,5 @@
 """The guide's two forms of a request count it once, if the worker is killed and the caller asks again (E4, U8, U17)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

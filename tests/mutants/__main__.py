@@ -7,8 +7,6 @@ To save time, it first tries only the run's phase without faults. `--full` goes 
 With `--together`, each word chooses bugs by itself, and one default run has them all.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Applying a mutant to a source tree, and restoring the tree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs scenarios on one broker. It reads their names from stdin, and answers each with a line of JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

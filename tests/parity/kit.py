@@ -1,7 +1,5 @@
 """What scenarios and their tasks use."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The Celery application of the scenarios. The environment chooses its broker."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

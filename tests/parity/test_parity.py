@@ -1,7 +1,5 @@
 """Runs each scenario on both brokers at once. See __init__.py."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """Polling batches stays cheap, whatever their number and size (P3, S5)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

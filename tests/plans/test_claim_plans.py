@@ -1,7 +1,5 @@
 """A claim and a poll cost the same with 200 declared jobs as with one (S5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """The debouncer and the expirer read a page, however many jobs are waiting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

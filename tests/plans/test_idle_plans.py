@@ -1,7 +1,5 @@
 """An idle worker reads few rows, also if the statistics date from an empty queue with a long history (S5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A look-up by key reads only the jobs of that key, and an enqueue doesn't read its key's history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A revoke finds the jobs of a Celery task's id without reading the others."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 
 from rowlock.store.admin.records import unfinished_under_key

@@ -3,8 +3,6 @@
 An index scan would wait for rows that others have locked (L4, L6) and lock unrelated rows (C2).
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """A scheduler pass reads only its schedule's cursor and last job, however large the tables are (S5, T5, T6)."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

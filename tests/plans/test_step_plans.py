@@ -1,7 +1,5 @@
 """After a burst of workflows, no query reads all waits for each job, although the statistics are old (D7, S5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any

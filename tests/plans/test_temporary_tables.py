@@ -1,7 +1,5 @@
 """Statements that must not make MariaDB create a temporary table on disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from rowlock.features.steps import sql

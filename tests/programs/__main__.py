@@ -1,7 +1,5 @@
 """Run the programs of some seeds. Print the broken rules, and how many cases each rule has met."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

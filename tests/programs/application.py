@@ -1,7 +1,5 @@
 """The application of a program: its queues, limits and jobs, and the ways to enqueue a drawn call."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import UTC, datetime
 from typing import Any

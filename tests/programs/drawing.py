@@ -1,7 +1,5 @@
 """Draw the program of a seed."""
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from random import Random

@@ -4,8 +4,6 @@
 suspend, and need no event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

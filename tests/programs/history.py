@@ -1,7 +1,5 @@
 """What has happened in a run, as a list of events. An event's `id` is a job's, and its `call` is a call's number."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """The operator of a program, who enqueues jobs, lets time pass, and intervenes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """A program as data: its job declarations, what their handlers do, and what happens around them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The verdict on some programs: the broken rules, and how many cases each rule has met."""
 
-from __future__ import annotations
-
 from programs.history import History
 from programs.rules import RULES
 

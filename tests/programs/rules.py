@@ -5,8 +5,6 @@ where the promise is empty, so the number of its cases says how well it is teste
 Change a rule only if the docs promise less.
 """
 
-from __future__ import annotations
-
 import itertools
 import traceback
 from collections.abc import Callable, Iterator

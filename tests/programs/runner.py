@@ -1,7 +1,5 @@
 """Run a program to its end: the drawn actions, a wait, an operator's repairs, and retention."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

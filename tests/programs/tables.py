@@ -1,7 +1,5 @@
 """Direct access to a run's tables. It is much cheaper than `app.jobs`, and doesn't rely on the code under test."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Cancels that race with claims, settlements, replays and operators' locks, in forced and free order (O4, L1, L2)."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator

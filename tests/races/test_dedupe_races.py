@@ -1,7 +1,5 @@
 """A job that succeeds between an enqueue's check and its insert still counts as a duplicate (E5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

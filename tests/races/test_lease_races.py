@@ -1,7 +1,5 @@
 """Leases under contention: lock waits, and concurrent claims, renewals and rescues (L1, L2, L4, L7, C4)."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Races between replays, purges, enqueues, claims and pauses (O2, O5, E4)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A child that is inserted before or during any statement of a sweep survives, if it is committed (N13)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress

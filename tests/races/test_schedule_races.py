@@ -1,7 +1,5 @@
 """Two schedulers that race for a cursor enqueue no duplicate and log no error (T5, T7)."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future
 from dataclasses import replace

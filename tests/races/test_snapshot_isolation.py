@@ -1,7 +1,5 @@
 """MariaDB's error 1020, for a row that is newer than a snapshot (C7). See support/snapshot_isolation.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

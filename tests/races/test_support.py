@@ -1,7 +1,5 @@
 """Tests of the test helpers: the blocker, the proxy and the throw-away servers."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 

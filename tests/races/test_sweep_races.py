@@ -1,7 +1,5 @@
 """Sweeps that race with replays, row locks and other sweeps (N2, N3, L2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """The marker `alone`: under pytest-xdist, no other test runs at the same time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from pathlib import Path

@@ -4,8 +4,6 @@ The names come from the API reference. Signatures are read from the source, beca
 annotations differently in each version of Python and of a dependency.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """A real browser and a web server for dashboard tests."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ SQLite doesn't expose waiters, so this counts write statements in progress. Whil
 each of them must be waiting.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

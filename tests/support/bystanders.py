@@ -3,8 +3,6 @@
 The helpers that list a test's jobs leave them out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A Celery application on Rowlock, in the test's process, with Celery's test worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

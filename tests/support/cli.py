@@ -1,7 +1,5 @@
 """The command in this process, as a user would call it: `result = cli("jobs", "list", "--json")`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Made-up counters for the attempt history."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Discover the dashboard's routes, links, forms and parameters, so that tests cover new pages by themselves."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Iterable

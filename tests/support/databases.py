@@ -3,8 +3,6 @@
 PostgreSQL databases are emptied and reused (6 ms), because creating and dropping one takes 90 ms.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

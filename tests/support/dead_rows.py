@@ -1,7 +1,5 @@
 """A subscription with dead rows, in each place where a queue table can keep them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

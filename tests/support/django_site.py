@@ -1,7 +1,5 @@
 """A copy of `django_project` on a test's database. Django's settings are global, so it runs in other processes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Connections of plain drivers, as an application may have set them up."""
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Apply the new files and the diffs that a contributors' page shows to a copy of the package."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The log is a file of JSON lines, so it survives kills, rollbacks and outages.
 Workers write it and the test reads it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ An example is a Python block under `Examples:`. As on a page of the docs, `# => 
 `python -m support.examples` runs those of `rowlock.django` as tests of a new project, in the current folder.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

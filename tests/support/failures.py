@@ -1,7 +1,5 @@
 """Driver errors for fault injection."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 
 CODES = {

@@ -1,7 +1,5 @@
 """Run a function in a forked process, which may die in the middle of it."""
 
-from __future__ import annotations
-
 import os
 import re
 import traceback

@@ -8,8 +8,6 @@ async def handler(ctx: Context) -> None: ...
 [first] = work.add()
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 If all began at 1, code could take one table's id for another's, or an attempt's number for an id, and still pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 FIRST_JOB_ID = 3_000_000_001

@@ -1,7 +1,5 @@
 """Programs and packages that CI installs. A test that misses one is skipped, but it fails under `CI=true`."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from types import ModuleType

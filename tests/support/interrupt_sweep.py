@@ -7,8 +7,6 @@ The points are a function's entry, and the return from a C function. A point is 
 The lines of the drivers and of the event loop are left out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import gc

@@ -7,8 +7,6 @@ with JobTable(database) as table:
     assert table.row(first).state == "running"
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta

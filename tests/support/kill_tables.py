@@ -1,7 +1,5 @@
 """Queue tables for kill tests. `TABLES` is their source code, and `Rows` reads and writes them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

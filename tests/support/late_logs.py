@@ -3,8 +3,6 @@
 asyncio reports "exception was never retrieved" when it collects the task or future, which can be in any later test.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

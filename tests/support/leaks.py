@@ -1,7 +1,5 @@
 """Detect threads, asyncio tasks, database sessions and locks that a test leaked."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

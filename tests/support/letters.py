@@ -1,7 +1,5 @@
 """A sample job with dead and blocked rows, for tests of replay, purge and release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A local server that answers like the APIs of OpenAI, Anthropic and Gemini."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Read the metrics that come from the database."""
 
-from __future__ import annotations
-
 from rowlock import App
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process.endpoint.backlog import Backlog

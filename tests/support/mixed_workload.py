@@ -1,7 +1,5 @@
 """A small workload that sends most kinds of Rowlock's statements, and checks what they have stored."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """An old transaction on PostgreSQL, and the dead index entries that pile up beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 

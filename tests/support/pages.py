@@ -20,8 +20,6 @@ Guides show no tests. They are proven in three ways:
     <!-- docs: check NAME -->        needs no block, and calls this function of the page's module in support/checks/
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import importlib

@@ -4,8 +4,6 @@ They show the shop of `rowlock demo --web`. `make pictures ONLY=dashboard ARGS=F
 light and dark, with and without data, to look at after a change.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import subprocess

@@ -5,8 +5,6 @@ assert read.rows <= 10 * len(read.answer) + 100
 assert read.complaints == []
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

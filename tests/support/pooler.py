@@ -1,7 +1,5 @@
 """PgBouncer in transaction mode, which rotates transactions over a few server sessions."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -12,8 +12,6 @@ with Proxy(own_server.url) as proxy:
     proxy.pause(12)                          # that line stands still once, and nothing is lost
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

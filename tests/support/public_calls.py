@@ -4,8 +4,6 @@ The methods are found as for the API snapshot, so a new one is called, too. If t
 parameters a value in `PublicCalls._required`, add what else it needs to `_optional`, or list it in `NOT_CALLED`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -9,8 +9,6 @@ with Blocker(database) as blocker:
     assert late.result(5) == ...
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Iterator

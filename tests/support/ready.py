@@ -5,8 +5,6 @@ A server's first database is migrated normally, and the resulting DDL is replaye
 prepared by support/reuse.py.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import sqlite3

@@ -1,7 +1,5 @@
 """The part of `support.recipes` that runs in a recipe's own processes: it logs effects, and causes the faults."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -15,8 +15,6 @@ The code is the page's own, apart from the database's URL. Each `print` and each
     stall       the handler waits until it has to stop
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import json

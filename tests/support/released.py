@@ -3,8 +3,6 @@
 old_worker = kit.run("run", f"{kit.name}:app", source=released.source("0.2.0", tmp_path))
 """
 
-from __future__ import annotations
-
 import io
 import subprocess
 import zipfile

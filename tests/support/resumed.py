@@ -1,7 +1,5 @@
 """How a workflow ends once it has resumed as often as it needs."""
 
-from __future__ import annotations
-
 from support.shop import Shop
 
 STEP_ERROR = "rowlock.errors.StepError"

@@ -4,8 +4,6 @@ After a test, its own tables are dropped and Rowlock's are emptied. If it change
 test gets a new database.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

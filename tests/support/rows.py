@@ -1,7 +1,5 @@
 """User tables with rows of any age, for retention tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

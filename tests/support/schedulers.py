@@ -4,8 +4,6 @@ The clock stays at `BEGIN` until the file `BEGAN` holds a start time. It then ru
 `MINUTES`, so all processes share one clock. The process exits when the clock has stopped and nothing is due.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

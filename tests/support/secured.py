@@ -4,8 +4,6 @@ The user `app` may connect with or without TLS. The user `strict` also needs the
 that lost any TLS setting can't log in.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

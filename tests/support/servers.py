@@ -1,7 +1,5 @@
 """Finding a database server for the suite: a configured one, else a running local one, else a temporary one."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

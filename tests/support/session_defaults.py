@@ -4,8 +4,6 @@ A server that the tests didn't start keeps its settings. PostgreSQL takes the zo
 MariaDB and MySQL have only global defaults, so the tests start their own servers.
 """
 
-from __future__ import annotations
-
 import os
 
 ZONE = os.environ.get("ROWLOCK_TEST_SESSION_ZONE", "")

@@ -1,7 +1,5 @@
 """The test case of the tests for steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import date
 from typing import Any

@@ -1,7 +1,5 @@
 """Functions whose one parameter has a type that a test chooses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

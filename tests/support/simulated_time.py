@@ -1,7 +1,5 @@
 """Time for an event loop that never waits."""
 
-from __future__ import annotations
-
 import selectors
 from typing import Any
 

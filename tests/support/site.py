@@ -1,7 +1,5 @@
 """The built documentation in Chromium. `python -m support.site < FILE` prints the first three hits for each line."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ With it, a transaction that locks a row that is newer than its snapshot ends wit
 URL, so that each session starts as on such a server, and the server's own settings stay as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

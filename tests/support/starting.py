@@ -1,7 +1,5 @@
 """A worker's start, up to the point where it would claim."""
 
-from __future__ import annotations
-
 from rowlock import App
 from rowlock.worker.process import startup
 

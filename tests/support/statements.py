@@ -1,7 +1,5 @@
 """Record the statements that any engine sends to a database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Let a test's handler wait for a stop request."""
 
-from __future__ import annotations
-
 from rowlock import Context
 from rowlock.errors import Stopped
 

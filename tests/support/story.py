@@ -1,7 +1,5 @@
 """Helpers for kill tests: job rows, worker logs and lease settings."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable

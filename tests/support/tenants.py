@@ -1,7 +1,5 @@
 """An application with tenant schemas, and a partner that is down for some of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rowlock import App, Context, SafeError

@@ -1,7 +1,5 @@
 """What Sentry's SDK would send of an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sentry_sdk.serializer import serialize

@@ -1,7 +1,5 @@
 """Converting between URLs as users write them and URLs with a driver, which the suite's engines need."""
 
-from __future__ import annotations
-
 from sqlalchemy.engine import URL, make_url
 
 _SYNC = {"sqlite": "sqlite+pysqlite", "postgresql": "postgresql+psycopg", "mysql": "mysql+pymysql"}

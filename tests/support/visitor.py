@@ -1,7 +1,5 @@
 """A browser's view of the dashboard, without a browser: it keeps cookies and sends forms with their token."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Wait for conditions with a timeout. Tests use these helpers instead of sleeping."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Every public write, each with a query that tells whether it has committed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """Time zones for a process and its sessions, and each kind of time column."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Tests of the command's startup use `python -m rowlock` instead.
 `run_python("-m", "pytest", folder=folder)` runs a program to completion. `Forked` is a process that a test controls.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

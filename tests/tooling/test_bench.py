@@ -1,7 +1,5 @@
 """`make bench` runs every measurement on each database, and can resume."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

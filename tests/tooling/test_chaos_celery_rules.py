@@ -1,7 +1,5 @@
 """Each rule of `make chaos ARGS=--celery` passes a good run, and finds a planted violation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

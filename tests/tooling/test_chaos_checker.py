@@ -1,7 +1,5 @@
 """The checker of `make chaos` accepts a correct history, and catches a planted violation of each rule."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

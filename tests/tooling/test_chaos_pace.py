@@ -1,7 +1,5 @@
 """The chaos run holds new work back while the machine is busy."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Every mutant still applies to the source and yields valid Python that uses only names that exist."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

@@ -1,7 +1,5 @@
 """The package as others get it: a wheel in a new environment, without extras. And the documentation as a site."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The private names of other libraries that Rowlock uses or replaces. Any release may change them, so all are here."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

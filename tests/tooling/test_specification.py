@@ -1,7 +1,5 @@
 """Every clause that a test cites is defined in contributing/specification.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One attempt, with a stub settler (R1, R3, R4, R6, S4, S6, H2)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """Whatever order threads report events in, an attempt keeps its outcome, and a lost record stays lost."""
 
-from __future__ import annotations
-
 from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 
 

@@ -1,7 +1,5 @@
 # These tests pass invalid arguments on purpose, and read private attributes.
 # pyright: reportArgumentType=false, reportPrivateUsage=false
-from __future__ import annotations
-
 import copy
 import pickle
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The list of Celery's internals that the adapter needs, and the checks that use it."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

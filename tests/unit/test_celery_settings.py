@@ -1,7 +1,5 @@
 """The warning of Celery's settings that have no effect on Rowlock."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

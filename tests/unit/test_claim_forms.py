@@ -1,7 +1,5 @@
 """Claim forms, and the keys of advisory locks (C1, C6, M2)."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import re

@@ -1,7 +1,5 @@
 """The size of the claim that follows a failed one (K2)."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Each job of a claim in doubt either starts or is requeued, once. The database is scripted (C9)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The default log has the program's INFO lines, but not those of libraries, which can have secrets (H5)."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log of `rowlock run`: readable lines with tracebacks, JSON, and a line for each ended attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

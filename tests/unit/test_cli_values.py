@@ -1,7 +1,5 @@
 """No command drops a value of its command line. The tests walk the command tree, so they cover new options."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

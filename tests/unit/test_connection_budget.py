@@ -1,7 +1,5 @@
 """How many connections a worker needs, and what happens if its pool is smaller (C8)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

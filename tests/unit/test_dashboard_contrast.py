@@ -1,7 +1,5 @@
 """The dashboard's text can be read on each of its backgrounds, in light and dark mode (D1)."""
 
-from __future__ import annotations
-
 import re
 from importlib.resources import files
 

@@ -1,7 +1,5 @@
 """The dashboard inside other web applications, under a prefix: its links, forms and cookies stay below it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

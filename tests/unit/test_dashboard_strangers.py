@@ -2,8 +2,6 @@
 
 # contract: Z3
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """One timer for all deadlines of a queue (R3), and attempts that are freed as soon as they end (H3)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

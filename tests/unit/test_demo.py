@@ -1,7 +1,5 @@
 """The demo, as a user runs it: two real workers, a real SIGKILL, and a summary read from the tables."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Errors cross process boundaries."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """An exclusive file lock across processes (L8)."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which changes to a schema change its fingerprint, and which don't."""
 
-from __future__ import annotations
-
 import enum
 import json
 from dataclasses import dataclass, field, make_dataclass

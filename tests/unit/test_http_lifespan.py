@@ -1,7 +1,5 @@
 """The lifespan of `http.app`, for applications that don't come from a framework (K6)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

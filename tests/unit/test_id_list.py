@@ -1,7 +1,5 @@
 """The ids of a preview survive their way through a form, and a damaged list is refused."""
 
-from __future__ import annotations
-
 import pytest
 from starlette.exceptions import HTTPException
 

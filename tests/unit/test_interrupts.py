@@ -1,7 +1,5 @@
 """A driver's own timeout is no cancellation of the caller (K2)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Quoted annotations with undefined names. tests/user/test_lazy_annotations.py has those without quotes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar

@@ -1,7 +1,5 @@
 """Attempts and timeout come from the job, its group or the application. Durations are written in one way."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

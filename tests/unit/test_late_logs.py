@@ -1,7 +1,5 @@
 """An unretrieved exception is logged in the test that caused it, or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A project's layout works, or gets an error whose cure works, whichever module is imported first (J5, J7, J11)."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program's logging configuration doesn't silence Rowlock by accident, but it can on purpose (S6)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import logging.config

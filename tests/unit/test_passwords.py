@@ -1,7 +1,5 @@
 """No output shows a password, whatever characters a database's URL has."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import quote
 

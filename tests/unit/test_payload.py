@@ -1,7 +1,5 @@
 """Every supported payload type round-trips."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

@@ -1,7 +1,5 @@
 """Decoding corrupt payloads."""
 
-from __future__ import annotations
-
 import enum
 import json
 import uuid

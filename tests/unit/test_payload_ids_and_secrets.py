@@ -1,7 +1,5 @@
 """Model ids and secrets in payloads."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import uuid

@@ -1,7 +1,5 @@
 """Property tests with random schemas: values round-trip, and damage is reported as corruption."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

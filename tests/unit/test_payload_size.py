@@ -1,7 +1,5 @@
 """A value whose JSON would be huge is refused before it is expanded, and one that fits is never refused (W3)."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from collections.abc import Iterable, Iterator, Sequence

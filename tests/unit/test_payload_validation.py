@@ -1,7 +1,5 @@
 """Unsupported types and values are refused with the field's path, never its value."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import enum

@@ -1,7 +1,5 @@
 """Percentiles from the counts of durations by bin (D6)."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 

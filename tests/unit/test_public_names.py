@@ -1,7 +1,5 @@
 """The package's public names are imported lazily, and are the same at runtime as for a type checker."""
 
-from __future__ import annotations
-
 import ast
 import difflib
 import inspect

@@ -1,7 +1,5 @@
 """The order in which a worker's queries get its connections."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rowlock.store.connections.query_priority import PrioritySemaphore, QueryPriority

@@ -1,7 +1,5 @@
 """Describing a queue table of one's own: roles, forms, and what is refused (Q1)."""
 
-from __future__ import annotations
-
 import inspect
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The rounds of the rescuer, with scripted answers of the database (L7, O4)."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Valid declarations of a schedule (T1, T3, T6, J1, J5), and what a scheduler pass plans (T5, T6)."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

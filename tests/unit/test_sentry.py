@@ -1,7 +1,5 @@
 """The real Sentry SDK, with a transport that keeps what it would send."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

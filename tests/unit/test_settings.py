@@ -1,8 +1,6 @@
 # These tests pass invalid arguments on purpose, and JSON values are untyped.
 # pyright: reportArgumentType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Writing settlements, with scripted answers of the database. contract: L1, L6, K2"""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence

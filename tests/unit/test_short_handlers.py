@@ -1,7 +1,5 @@
 """After short handlers, the next claim waits for the running ones, so that it can refill all slots."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

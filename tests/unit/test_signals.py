@@ -1,7 +1,5 @@
 """The first signal drains, the second exits, and an immediate repeat is ignored (M6)."""
 
-from __future__ import annotations
-
 import signal
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Time in which the process can't run is blamed neither on the database nor on the event loop (L4, K2)."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 from math import inf

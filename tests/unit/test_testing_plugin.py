@@ -1,7 +1,5 @@
 """The pytest plugin, run in a separate pytest process as a user would run it."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The result of a thread call is released if its caller was cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

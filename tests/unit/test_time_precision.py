@@ -1,7 +1,5 @@
 """The precision of a custom column type, to which a lease's end is rounded up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """A task is cancelled again if a driver swallows the first cancellation (M6, K2)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from rowlock.worker.runtime import timeouts

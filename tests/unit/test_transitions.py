@@ -1,7 +1,5 @@
 """The table of transitions is the only writer of a job's row, and the state diagram shows it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

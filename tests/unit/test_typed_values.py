@@ -1,7 +1,5 @@
 """Durations, times, zones and URLs as people type them. Each works, or its error names the cause."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """A file with settings of Rowlock isn't ignored in silence, and an application's own file is left alone (M1)."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Small pieces of the runtime: threads, outages, supervision, the task factory, events. contract: L4, K2, H1, H2, R4"""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -1,7 +1,5 @@
 """Transactional handlers on SQLite run one at a time, with a gap for other writers (L8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Store a database of the newest format as SQL, for each kind of database. It needs all three servers."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import tempfile

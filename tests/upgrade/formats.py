@@ -1,7 +1,5 @@
 """The stored formats. Each migration makes a new one, and none ever changes, because users' databases don't."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 It adds a table, a column, an index and a `hold`. `install` turns this process's Rowlock into that release.
 """
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 
 from rowlock.store import migrations, schema

@@ -1,7 +1,5 @@
 """The application of the stored databases. Add to it, but keep the names and signatures that they refer to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal

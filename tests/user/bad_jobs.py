@@ -1,7 +1,5 @@
 """What a type checker refuses: an error on each marked line, and on no other (J2, J3). Not run, only read."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from sqlalchemy import Column, Integer, MetaData, Table

@@ -1,7 +1,5 @@
 """Wrong uses of the test kit. A type checker must report exactly the marked lines. This file is never run."""
 
-from __future__ import annotations
-
 from rowlock import App
 from rowlock.testing import TestApp, context
 

@@ -1,7 +1,5 @@
 """Fixtures for the tests that use Rowlock from outside."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a user may write: pyright in strict mode has nothing to say. Not run, only read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

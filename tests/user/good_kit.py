@@ -1,7 +1,5 @@
 """What a user may write with the test kit: pyright in strict mode has nothing to say. Not run, only read."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type

@@ -1,7 +1,5 @@
 """Alembic's autogenerate leaves Rowlock's tables alone (S1). The matrix runs this file with several versions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import metadata

@@ -1,7 +1,5 @@
 """The dashboard in a real browser: somebody finds out what failed, and repairs it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

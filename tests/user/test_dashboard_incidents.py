@@ -1,7 +1,5 @@
 """Five incidents in a real browser, from start to cure. Each cause is found within three clicks of the overview."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator

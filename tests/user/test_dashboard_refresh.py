@@ -1,7 +1,5 @@
 """In a real browser, a refresh never turns a click into another action (D2, U18)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`rowlock web` and `rowlock demo --web` as processes: behind nginx, with slow clients, and across a kill."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

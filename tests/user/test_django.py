@@ -1,7 +1,5 @@
 """Rowlock in a Django project. Most assertions are in the project's own tests, in support/django_project/shop."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from contextlib import ExitStack

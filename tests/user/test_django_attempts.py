@@ -1,7 +1,5 @@
 """How the attempt of a transactional Django task ends."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`manage.py rowlock check` finds wrong calls of Django's tasks, and passes correct projects before `migrate` (J6)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A Django process that has run no system checks and no task yet, as under gunicorn or in pytest's first test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`rowlock.django.configure`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """With Django's default `CONN_MAX_AGE = 0`, a worker's thread keeps its connection only while it is busy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a Django task does to its session, and what the session's settings do to the task."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

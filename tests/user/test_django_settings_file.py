@@ -1,7 +1,5 @@
 """A Django project takes Rowlock's settings from `TASKS`, and says so if they are in a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """With django-tenants, all tenants share the job table, so only the public schema's users can open it (G6)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Handlers, queue tables and retention in a Django project whose times aren't in UTC."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Wagtail's own tasks run on Rowlock. `make test SUITE=django` installs Wagtail, and runs this."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Django's tasks as workflows that resume: loops over querysets, and enqueues in `atomic()`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Programs in which a name under TYPE_CHECKING needs no quotes. Here, that name is `Decimal`."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable
 from pathlib import Path

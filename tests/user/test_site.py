@@ -1,7 +1,5 @@
 """`make docs` builds a site with a search that ranks, with llms.txt, and with each page as Markdown."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

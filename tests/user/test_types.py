@@ -3,8 +3,6 @@
 A bad file has errors on exactly the lines that end in `# error`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Calls that read or change stored jobs. The size is the number of those jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from sqlalchemy import create_engine

@@ -1,7 +1,5 @@
 """Celery's tasks on `celery worker`, with four processes and no result backend."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

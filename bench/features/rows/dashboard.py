@@ -1,7 +1,5 @@
 """The dashboard. An item is a page, and the size is the number of stored jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from starlette.testclient import TestClient

@@ -1,7 +1,5 @@
 """Django's tasks. A backlog is enqueued one by one in a transaction, which counts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.features import floor

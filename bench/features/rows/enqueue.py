@@ -1,7 +1,5 @@
 """Enqueues, without a worker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from sqlalchemy import create_engine

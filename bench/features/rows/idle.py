@@ -1,7 +1,5 @@
 """A worker with nothing to do. An item is a second, and the size is the number of the things in the row's name."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Backlogs of empty jobs, from `enqueue_many` to their end, on a running worker with the default four slots."""
 
-from __future__ import annotations
-
 import time
 
 from bench.features import floor

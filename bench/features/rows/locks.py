@@ -1,7 +1,5 @@
 """Backlogs of empty jobs with a lock or a limit."""
 
-from __future__ import annotations
-
 import time
 
 from bench.features import floor

@@ -1,7 +1,5 @@
 """Schedules that are stored at runtime. An item is a schedule."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A backlog in a queue table of the user. An item is a row, from its INSERT to its deletion."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 
 from bench.features.harness import Run, finish, row

@@ -1,7 +1,5 @@
 """Workflows. Unless a docstring says otherwise, one workflow has all items, one after another."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

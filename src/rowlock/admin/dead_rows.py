@@ -1,7 +1,5 @@
 """Find the subscription whose dead rows an operator means, and check the options of a change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from types import EllipsisType

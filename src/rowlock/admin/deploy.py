@@ -1,7 +1,5 @@
 """Find problems after a deploy: pending jobs that no program knows, and workers that can't start."""
 
-from __future__ import annotations
-
 from rowlock.store import payload_schemas
 from rowlock.store.admin.runnable import own_jobs
 from rowlock.store.connections.database import Database

@@ -1,7 +1,5 @@
 """Report the limits that keep jobs from starting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter

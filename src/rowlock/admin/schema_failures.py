@@ -1,7 +1,5 @@
 """Continue with the other tenant schemas when an operation fails in one of them."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Self

@@ -1,7 +1,5 @@
 """Report the rows of Rowlock's own tables and of queue tables that can't be decoded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy.engine import Connection

@@ -1,7 +1,5 @@
 """List worker processes: `app.workers`."""
 
-from __future__ import annotations
-
 from rowlock.store import workers
 from rowlock.store.connections.registry import database_to_list
 from rowlock.store.sql_context import in_snapshot

@@ -3,8 +3,6 @@
 `adapter.py` explains the design.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from rowlock.celery.adapter import Adapter

@@ -14,8 +14,6 @@ This folder uses only Rowlock's public names, including those in `adapters.py`, 
 lists the private names of Celery that it needs.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import cache, partial, wraps
 from typing import Any, cast

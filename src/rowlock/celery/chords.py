@@ -1,7 +1,5 @@
 """Finds chords that can't end, for `app.status()`. Celery would check them once a second, forever."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Answers `celery.control` and `inspect` from Rowlock's tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice

@@ -1,7 +1,5 @@
 """Passes Celery's monitoring events on to a broker, for Flower and exporters."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Mapping

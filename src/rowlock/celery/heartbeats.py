@@ -3,8 +3,6 @@
 A pipe wouldn't do. It blocks its sender when the other process hangs, and its messages are stale after a pause.
 """
 
-from __future__ import annotations
-
 import mmap
 
 

@@ -1,7 +1,5 @@
 """What the adapter needs of Celery, kombu and billiard beyond their public interface. Any release may change that."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """Adjusts Celery's result backend. Results stay where the application keeps them today."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial

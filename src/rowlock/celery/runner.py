@@ -7,8 +7,6 @@ tasks at most once, so nobody would repeat those. On its last allowed start, a t
 (`outlast_lease`), and the renewer claims its job again.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from contextlib import suppress

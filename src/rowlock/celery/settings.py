@@ -1,7 +1,5 @@
 """Names the settings of Celery that the adapter doesn't know to work. So a setting of a later Celery is named, too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

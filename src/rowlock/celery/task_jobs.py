@@ -1,7 +1,5 @@
 """Declares a job for each Celery task, with the options that make it behave like the task."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import threading

@@ -4,8 +4,6 @@ A task can change any global of its process. So `in_pool` finds its bootstep by 
 database's address is fixed before the first task.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Sequence

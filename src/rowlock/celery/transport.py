@@ -1,7 +1,5 @@
 """The kombu transport that Celery publishes to, and that its worker consumes from."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """The log lines of `rowlock run` for finished attempts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from time import monotonic

@@ -1,7 +1,5 @@
 """The commands that change jobs, such as `rowlock jobs replay`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace

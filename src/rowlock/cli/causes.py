@@ -1,7 +1,5 @@
 """List the causes of the jobs that a command would change, with the options that select each."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

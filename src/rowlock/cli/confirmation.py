@@ -1,7 +1,5 @@
 """Require a person's confirmation for a bulk change of jobs or rows, and report its progress."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The commands for the dead rows of queue tables: `rowlock queues dead`, `replay` and `purge`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace

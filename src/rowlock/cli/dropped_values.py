@@ -4,8 +4,6 @@ The parser keeps only the last value of a repeated option. And a shell's unset v
 or none, so that its option takes the next one as its value: `--by $NAME --dry-run` wouldn't be a dry run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise

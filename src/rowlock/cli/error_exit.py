@@ -1,7 +1,5 @@
 """How a command fails: with one sentence on stderr and exit code 1. `--debug` also shows the traceback."""
 
-from __future__ import annotations
-
 import functools
 import traceback
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read the job ids of a command line, and change those jobs one by one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Keep libraries' INFO lines out of the default log, because they can have secrets, such as httpx's URLs."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -1,7 +1,5 @@
 """`rowlock limits`: list, set, reset."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 

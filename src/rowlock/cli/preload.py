@@ -1,7 +1,5 @@
 """The start of `rowlock run --preload`."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 

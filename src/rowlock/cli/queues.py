@@ -1,7 +1,5 @@
 """`rowlock queues …`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """The root command and its subcommands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Static checks of an application. They run no query."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

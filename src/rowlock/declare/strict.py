@@ -1,7 +1,5 @@
 """What `rowlock check --strict` reports and `App(strict=True)` refuses: jobs that work, but aren't fully typed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`rowlock demo`: a newsroom on one SQLite file, with two workers, one of which is killed."""
 
-from __future__ import annotations
-
 from rowlock.demo.runner import OWN, show, show_dashboard
 
 __all__ = ["OWN", "show", "show_dashboard"]

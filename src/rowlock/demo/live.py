@@ -1,7 +1,5 @@
 """`rowlock demo --web`: the shop's worker, its traffic and its dashboard, in one process."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Generator

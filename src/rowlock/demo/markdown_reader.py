@@ -1,7 +1,5 @@
 """Reads articles from folders of Markdown."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An article's HTML page. Its metadata has the job and attempt that wrote it, and a digest of its text."""
 
-from __future__ import annotations
-
 import hashlib
 import html
 import os

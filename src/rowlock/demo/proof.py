@@ -1,7 +1,5 @@
 """The demo's final checks, against the tables and the generated pages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple

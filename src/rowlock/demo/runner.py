@@ -1,7 +1,5 @@
 """Prepares a directory and the articles, runs the demo, and cleans up."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The shop's day of sample history. Its jobs really run, on the test kit's clock. The charts' numbers are made up."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import count, islice
 from math import sin, tau

@@ -1,7 +1,5 @@
 """The demo itself: articles and jobs, two workers, one of which is killed, and the final checks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

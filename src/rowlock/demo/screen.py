@@ -1,7 +1,5 @@
 """What the demo prints: in colour on a terminal, as plain lines elsewhere."""
 
-from __future__ import annotations
-
 import time
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """The application of `rowlock demo --web`: a shop with jobs, workflows, a batch and a schedule."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import SystemRandom

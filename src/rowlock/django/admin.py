@@ -1,7 +1,5 @@
 """The list of jobs in Django's admin. It reads `app.jobs`, because a `ChangeList` would count the whole table."""
 
-from __future__ import annotations
-
 from contextvars import copy_context
 from functools import wraps
 from typing import Any

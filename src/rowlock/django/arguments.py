@@ -1,7 +1,5 @@
 """The arguments of a Django task: JSON values, stored by the names of the function's parameters."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Read Rowlock's entries in the `TASKS` setting."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Present Django's open driver connection to SQLAlchemy, so that the store's functions can run on it."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Any

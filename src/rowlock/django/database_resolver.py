@@ -1,7 +1,5 @@
 """Resolve the application's database at each use, because Django's test runner renames it after the imports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, override
 

@@ -1,7 +1,5 @@
 """The application for Rowlock's command line and child processes, which start without `django.setup()`."""
 
-from __future__ import annotations
-
 import django
 from django.apps import apps
 

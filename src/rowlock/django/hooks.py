@@ -1,7 +1,5 @@
 """Functions for integrations, which may be imported before Django's settings are loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ That happens if `TEST["NAME"]` equals `NAME`, if pytest-django's `django_db_setu
 `setup_test_environment()` in a shell.
 """
 
-from __future__ import annotations
-
 import re
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """The tasks of this process by name. A name from the database is only looked up here, and never imported."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Views hand these ids to browsers, and call `get_result` with what comes back. Dj
 so few views check whose result it is. With bare numbers, each user could read all results.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 

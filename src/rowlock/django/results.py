@@ -1,7 +1,5 @@
 """Read a stored job as Django's `TaskResult`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

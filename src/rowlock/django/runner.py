@@ -1,7 +1,5 @@
 """Call Django tasks in a worker, and send `task_started` and `task_finished`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager

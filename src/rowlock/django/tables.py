@@ -1,7 +1,5 @@
 """Create Rowlock's tables with `migrate`, and empty them between tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import CommandError

@@ -1,7 +1,5 @@
 """Run and inspect tasks in Django's tests, with `manage.py test` or pytest-django."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Unpack
 

@@ -1,7 +1,5 @@
 """Serve the dashboard from a Django view, under WSGI and ASGI, with Django's login and permissions."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """The fixed list of features. The application passes it to the core, which calls their hooks in this order."""
 
-from __future__ import annotations
-
 from rowlock.features.batches.feature import BatchesFeature
 from rowlock.features.cancelled_tasks.feature import CancelledTasksFeature
 from rowlock.features.debounce.feature import DebounceFeature

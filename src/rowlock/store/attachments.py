@@ -8,8 +8,6 @@ creates an `Attachment`, and the core checks the token before it calls the featu
   a crash can lose it. Progress uses this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from sqlalchemy.engine import Connection

@@ -1,7 +1,5 @@
 """The clock that statements use: the database's own, or a test's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime

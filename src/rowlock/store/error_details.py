@@ -3,8 +3,6 @@
 The supervisor logs with these functions, so this module must not import SQLAlchemy.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

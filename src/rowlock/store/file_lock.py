@@ -3,8 +3,6 @@
 The operating system releases it when its process exits or crashes.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 They come from the server. A `Table` often omits them, and never knows the tables that refer to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum

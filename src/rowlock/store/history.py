@@ -3,8 +3,6 @@
 All workers add to the same rows, so reading them doesn't get slower with more workers or more stored jobs.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta

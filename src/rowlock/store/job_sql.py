@@ -1,7 +1,5 @@
 """The values of `wait_key`, and the fragments of SQL about a job's row that several statements share."""
 
-from __future__ import annotations
-
 from rowlock.model.attempts.settlement import Hold
 
 READY = ""

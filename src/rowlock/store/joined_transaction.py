@@ -1,7 +1,5 @@
 """The marks on a connection whose open transaction Rowlock joins."""
 
-from __future__ import annotations
-
 JOINED = "rowlock_transaction"
 """The `Connection.info` key that makes `Database.transaction` join the open transaction."""
 WHOLE = "whole"

@@ -1,7 +1,5 @@
 """The monotonic clock for leases and deadlines. Like the database's clock, it advances during system suspend."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -1,7 +1,5 @@
 """What only a web framework's ORM can do with the tables of its models. Django implements it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import tzinfo
 from typing import Any, Protocol

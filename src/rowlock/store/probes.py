@@ -4,8 +4,6 @@ The statement has a column for each query, and a row for each queue. So the serv
 however many queues there are. With a copy for each queue, that took far longer than reading the indexes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache

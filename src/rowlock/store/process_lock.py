@@ -1,7 +1,5 @@
 """A lock that a fork doesn't inherit."""
 
-from __future__ import annotations
-
 import os
 import threading
 

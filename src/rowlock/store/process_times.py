@@ -3,8 +3,6 @@
 The test kit tells a test's jobs from real ones by these.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from rowlock.store.lease_clock import monotonic

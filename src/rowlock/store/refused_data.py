@@ -3,8 +3,6 @@
 Repeating such a write would never help. The messages are ASCII, which every encoding has.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from rowlock.errors import ResultError

@@ -1,7 +1,5 @@
 """Helpers for statements that are written as text, and for the raw values that they return."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The column type of a timestamp, for statements that SQLAlchemy builds."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, override
 

@@ -3,8 +3,6 @@
 Workers also poll, so a missed wake-up only adds latency. A spurious wake-up is harmless.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A frozen clock that the test advances."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict

@@ -4,8 +4,6 @@ The kit hides those jobs by deleting them inside the test's transaction, so that
 PostgreSQL can be told to refuse every commit, also one that SQLAlchemy doesn't see.
 """
 
-from __future__ import annotations
-
 from secrets import token_hex
 
 from sqlalchemy import Boolean, Connection, literal_column, text

@@ -1,7 +1,5 @@
 """The database of `TestApp(connection=…)`, where everything runs in one transaction."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager

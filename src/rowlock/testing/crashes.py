@@ -4,8 +4,6 @@ From the crash point on, each of the handler's statements and commits raises `Cr
 the death of a real process.
 """
 
-from __future__ import annotations
-
 import inspect
 import types
 from collections.abc import Callable, Coroutine, Generator

@@ -6,8 +6,6 @@ A clean exit replaces it. A row has no owner, so the new notes go by its time. A
 tests. A test's clock can be ahead of that, so each later time gets a note of its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from typing import NamedTuple

@@ -8,8 +8,6 @@ A database is real, too, if another process's worker serves it. The rows of a qu
 fixtures may have inserted them. So they count as real if a worker served the table before this run.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Collection

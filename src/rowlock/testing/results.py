@@ -1,7 +1,5 @@
 """Waiting for results in tests. There is no worker, so waiting runs the due jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ While a case is open, the application's databases are a `Router`. It finds the t
 `with TestApp(…)`, drains and handlers set. If the variable is unset, as in a new thread, it uses the newest test case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

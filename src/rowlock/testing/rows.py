@@ -1,7 +1,5 @@
 """Rows of the user's own queue tables in a test case."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

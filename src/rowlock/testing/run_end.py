@@ -3,8 +3,6 @@
 The end of the last `TestApp` would be too early, because tests that don't use the kit can follow it.
 """
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ The clock is frozen, so no lease becomes due by itself, and no deadline passes. 
 renews the leases that have become due, and times out the attempts whose deadlines have passed.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from datetime import datetime, timedelta

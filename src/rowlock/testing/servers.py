@@ -1,7 +1,5 @@
 """Database servers for test cases that ask for one. Each case gets a new database."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Snapshot and restore all tables of a test database."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Retention in a test case: the worker's own sweeper, on the test's clock and in the test's thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The dashboard's built-in authentication, by password or token, and its CSRF check."""
 
-from __future__ import annotations
-
 import getpass
 import hashlib
 import hmac

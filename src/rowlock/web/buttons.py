@@ -1,7 +1,5 @@
 """The actions that the dashboard offers for a job. They follow from the table of transitions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rowlock.features.steps.outstanding_compensations import COMPENSATION_JOBS

@@ -1,7 +1,5 @@
 """Bar charts of the attempt history. The server renders them as SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple

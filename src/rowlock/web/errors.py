@@ -1,7 +1,5 @@
 """Reject malformed requests, and explain every failure."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Format times, durations, numbers and explanations for the dashboard."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Carry the ids of a preview through a form. They are compressed, because proxies limit the size of a request."""
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

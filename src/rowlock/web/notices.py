@@ -1,7 +1,5 @@
 """The notice that the next page shows, and where a person goes whose form has come without a login."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, urlsplit
 
 NOTICE_COOKIE = "rowlock_notice"

@@ -1,7 +1,5 @@
 """Redact fields that can contain job arguments, for users without the `payloads` permission."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from rowlock.admin.schemas.sums import SharedFailure

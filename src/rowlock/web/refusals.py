@@ -1,7 +1,5 @@
 """Bring a person back to a form whose input was refused, with the error and what they have typed."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from starlette.exceptions import HTTPException

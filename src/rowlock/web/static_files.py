@@ -4,8 +4,6 @@ Starlette's `StaticFiles` would parse the Range header, which can take seconds b
 (CVE-2025-62727). These files are small, so they are sent whole, and no header is read.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from starlette.exceptions import HTTPException

@@ -1,7 +1,5 @@
 """A recent diagnosis of all databases, for the overview."""
 
-from __future__ import annotations
-
 import math
 import threading
 from time import monotonic

@@ -1,7 +1,5 @@
 """Rate limits for wrong passwords, per client, so that an attacker locks out nobody else."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, deque
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ a stall, that transaction could outlast the leases, so the thread hands it over 
 left. Both writes are best effort, and only `hand_over` may be called from another thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

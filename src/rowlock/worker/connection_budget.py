@@ -1,7 +1,5 @@
 """Count the connections that a worker needs at once, and check that its pool is large enough."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

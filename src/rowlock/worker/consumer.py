@@ -1,7 +1,5 @@
 """The hooks for a feature that claims records from other tables than the job table."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Refuse transactional handlers that would run below the application's isolation level."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from rowlock.model.helpers.validation import pluralize

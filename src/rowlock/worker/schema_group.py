@@ -3,8 +3,6 @@
 Most databases have only their main schema, so their group has one member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from rowlock.store.connections.database import Database

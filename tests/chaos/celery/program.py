@@ -3,8 +3,6 @@
 Each task has a name of its own, `WORKFLOW/PART`, as its first argument. Its results are files, which no fault reaches.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `PYTHONPATH=tests python -m chaos.celery.rules FOLDER` checks a finished run again.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """A run with Celery's tasks: start, inject faults, drain, and copy the jobs."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

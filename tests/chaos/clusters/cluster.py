@@ -1,7 +1,5 @@
 """The faults of a cluster, and the health check that follows its primary."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import ExitStack

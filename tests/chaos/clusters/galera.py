@@ -1,7 +1,5 @@
 """Three MariaDB nodes in a Galera cluster. All accept writes, and the primary is the one that the router chose."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from random import Random

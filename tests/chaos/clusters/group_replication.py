@@ -1,7 +1,5 @@
 """Three MySQL nodes with group replication in single-primary mode."""
 
-from __future__ import annotations
-
 import shutil
 import uuid
 from random import Random

@@ -1,7 +1,5 @@
 """One server of a cluster."""
 
-from __future__ import annotations
-
 import random
 import socket
 import time

@@ -1,7 +1,5 @@
 """Three PostgreSQL nodes under Patroni, with one etcd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """One address that leads to the primary, like a load balancer. As in `chaos.network`, it has its own process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """The parts that all rules share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Batches."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

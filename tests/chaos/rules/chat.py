@@ -1,7 +1,5 @@
 """Signals for a job that continues as new. Its result has all signals that its runs have taken."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """From the enqueue to the end of a job."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from chaos.history import History, Row, group

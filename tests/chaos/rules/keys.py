@@ -1,7 +1,5 @@
 """Keys and debounce."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

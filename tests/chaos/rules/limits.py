@@ -1,7 +1,5 @@
 """Locks and limits."""
 
-from __future__ import annotations
-
 from chaos.history import History, Row, group
 from chaos.rules.base import Cases, at_most, case, claims, concurrency, intervals, label, rule, waits
 

@@ -1,7 +1,5 @@
 """What an operator or a caller asks for after the enqueue."""
 
-from __future__ import annotations
-
 import math
 
 from chaos.causes import SHORT_STALL

@@ -1,7 +1,5 @@
 """Rules about the owner of a job, and the causes of repeated runs."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

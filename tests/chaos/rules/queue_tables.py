@@ -1,7 +1,5 @@
 """Queue tables. The rules for jobs also judge their delays, locks, effects and repeated runs."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Retention. Jobs and rows are kept for 7 days, and the run makes some of them 6 or 8 days old."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from chaos.history import History

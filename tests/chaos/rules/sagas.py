@@ -1,7 +1,5 @@
 """Sagas. Their own ledger says what was done and undone. The tables add only final states, lost leases and kills."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

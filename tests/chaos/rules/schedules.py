@@ -1,7 +1,5 @@
 """Schedules, from the code and from `put`."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import pairwise

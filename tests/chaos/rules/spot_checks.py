@@ -1,7 +1,5 @@
 """The spot checks, and the jobs that they leave waiting."""
 
-from __future__ import annotations
-
 from chaos.history import History, group
 from chaos.rules.base import Cases, case, rule
 

@@ -1,7 +1,5 @@
 """Jobs with steps. Their attempts count for each step, so the other rules don't judge them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Timeouts, and threads that outlive them."""
 
-from __future__ import annotations
-
 from chaos.history import History, Row
 from chaos.rules.base import Cases, case, label, rule
 

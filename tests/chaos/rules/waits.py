@@ -1,7 +1,5 @@
 """When a job may start: delays, retries and expiry. These rules compare stored times, so a backlog hides nothing."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator

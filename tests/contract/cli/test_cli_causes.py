@@ -1,7 +1,5 @@
 """The advice under a command's list of causes can be followed (O2)."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`rowlock queues dead`, `replay` and `purge` (Q16)."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

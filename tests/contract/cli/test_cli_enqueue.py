@@ -2,8 +2,6 @@
 
 # contract: O10
 
-from __future__ import annotations
-
 import importlib
 import io
 import json

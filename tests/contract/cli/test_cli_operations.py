@@ -1,7 +1,5 @@
 """The commands that change data (replay, purge, queues), and their audit entries (O2, O5, O6)."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

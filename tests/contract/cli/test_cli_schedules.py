@@ -1,7 +1,5 @@
 """`rowlock schedules` (list, accept, forget, explain), and how `rowlock check` treats cron expressions (T7, T8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The dashboard over HTTP: what its pages show, who may do what, and what that does to the records (D, Z3)."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """No page reads more rows because the jobs have more queues, names, locks, steps, parents or errors (D8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any

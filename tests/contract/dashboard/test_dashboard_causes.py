@@ -1,7 +1,5 @@
 """A failure row is true of all its jobs, and a preview lists the causes of the jobs that it changes (O2, D2)."""
 
-from __future__ import annotations
-
 import html
 import io
 import re

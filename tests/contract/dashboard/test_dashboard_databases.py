@@ -1,7 +1,5 @@
 """The dashboard of an application with several databases."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The dashboard lists, replays and purges the dead rows of queue tables (Q16)."""
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Forms say what they will do, and a refused one comes back with its error and what was typed (D2)."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable, Iterator

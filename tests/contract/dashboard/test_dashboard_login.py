@@ -1,7 +1,5 @@
 """The dashboard's sessions, its limits for wrong passwords, and its error pages."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The dashboard serves the metrics that come from the database, behind its access rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finding jobs in the dashboard: the search box, its time limit, the tabs' counts, and links to lists (D5)."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Callable

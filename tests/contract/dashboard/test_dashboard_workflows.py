@@ -1,7 +1,5 @@
 """The Workflows page counts unfinished jobs by step, and each count leads to exactly its jobs (D7)."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

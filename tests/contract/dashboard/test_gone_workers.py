@@ -1,7 +1,5 @@
 """No report says that a worker runs a job after that worker has gone (H4)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """What only a real Citus cluster can show. `make test SUITE=citus` runs these."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Each background service works with Citus's statements and the real clock. A test's clock changes the SQL (V5)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Rowlock connects as the application does: passwords, TLS, providers' URLs, and engines of each driver."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Rowlock's connections and locks in the application's process (E8)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """After a failed login, an error tracker that sends local variables doesn't get the password (S6)."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The frequent statements run on the driver's cursor, and fail as they do through SQLAlchemy (K2, C7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import asynccontextmanager, closing
 from typing import Any

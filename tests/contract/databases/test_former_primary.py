@@ -1,7 +1,5 @@
 """Reads leave a former primary, also if it keeps their connections open and no write fails there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing
 

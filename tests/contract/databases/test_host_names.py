@@ -1,7 +1,5 @@
 """DNS lookups work while the event loop's default executor is saturated (L4)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """MySQL's limit for silent transactions also closes connections that are idle in a pool (C8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A database is identified by its installation id, not by its URL (E3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An enqueue that returns is committed, however the call before it ended (K2)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A worker keeps one connection checked out, and checks it as the pool would (K2)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager

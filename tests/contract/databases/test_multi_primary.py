@@ -1,7 +1,5 @@
 """A real Galera cluster in which clients write to two nodes, which share no locks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import partial

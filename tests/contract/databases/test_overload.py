@@ -1,7 +1,5 @@
 """A slow, silent or full server, and callers that fill their pool."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

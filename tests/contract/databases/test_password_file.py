@@ -1,7 +1,5 @@
 """A password from `.pgpass` works for the sync calls, the worker and the handlers alike (C8)."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When a pool opens, keeps and closes its connections."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

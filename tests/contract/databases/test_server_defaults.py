@@ -1,7 +1,5 @@
 """Rowlock's own sessions work alike whatever the server's defaults are (C8). contributing/connections.md lists them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sessions that begin with other quotes or another date style. Rowlock changes neither in a caller's session (C8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path

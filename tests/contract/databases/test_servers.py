@@ -1,7 +1,5 @@
 """Server detection, failover and clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

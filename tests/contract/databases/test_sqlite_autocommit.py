@@ -1,7 +1,5 @@
 """SQLAlchemy's SQLite engines work with the driver's `autocommit` set either way (C8)."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any

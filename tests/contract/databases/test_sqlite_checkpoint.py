@@ -1,7 +1,5 @@
 """A worker keeps a SQLite file current, so that a plain copy of it lacks at most the last minute (E8)."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 from contextlib import closing

@@ -1,7 +1,5 @@
 """SQLite files that can't be used are refused, with the file and what to do. Locked ones are shared (E8, Z1, C7)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Every wait for the database ends: after a timeout, a cancellation, or a signal's exception (K2)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """Rowlock's statements don't fill SQLAlchemy's cache, which may be the application's."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

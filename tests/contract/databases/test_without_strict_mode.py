@@ -1,7 +1,5 @@
 """Sessions with an empty `sql_mode`, in which MySQL and MariaDB truncate a value instead of refusing it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A Celery task whose job is cancelled through Rowlock is revoked, once (Y4). `prefork` is in tests/kill."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

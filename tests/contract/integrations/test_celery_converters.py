@@ -1,7 +1,5 @@
 """A Celery task becomes a plain job, with the guide's converter, while its calls wait (Y8)."""
 
-from __future__ import annotations
-
 import json
 from decimal import Decimal
 

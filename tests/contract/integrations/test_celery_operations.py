@@ -1,7 +1,5 @@
 """What operators see of Celery's tasks: retries, arguments and chords."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Celery's own worker on Rowlock: what it claims, what it sends on a task's behalf, and what it leaves to others."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The Flask extension with Flask-SQLAlchemy, a factory, and real workers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path

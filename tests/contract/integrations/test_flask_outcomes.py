@@ -1,7 +1,5 @@
 """What an outcome does to the changes that a transactional job has made through Flask-SQLAlchemy's session."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from flask import Flask

@@ -1,7 +1,5 @@
 """What tasks of other libraries need when they become plain jobs."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from unittest import mock
 

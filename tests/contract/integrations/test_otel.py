@@ -1,7 +1,5 @@
 """Spans and metrics, received by OpenTelemetry's own in-memory exporters (H6)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

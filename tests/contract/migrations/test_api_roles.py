@@ -1,7 +1,5 @@
 """New tables in `public` are closed to the roles of a host's public API, whatever the default privileges say (S1)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

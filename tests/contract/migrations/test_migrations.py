@@ -1,7 +1,5 @@
 """Named migrations of tables that are in use, and the DDL as a script (S1)."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

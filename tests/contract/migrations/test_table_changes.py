@@ -1,7 +1,5 @@
 """Following contributing/tables.md in a copy of the package gives a working release (S1)."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

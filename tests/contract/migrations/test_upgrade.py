@@ -1,7 +1,5 @@
 """The database of each format can be migrated, and its waiting work is then finished (S1). See tests/upgrade."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """An upgrade beside open transactions, older processes, and tables of an unknown version (S1)."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The audit log records each operator action with its time, count and actor (O6)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`app.jobs.cancel`: one or many, in the caller's transaction, in the audit table, from the command (O4, O6)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable, Iterator

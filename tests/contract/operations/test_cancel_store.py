@@ -1,7 +1,5 @@
 """Cancelling in the store: pending jobs end immediately, running jobs get a cancel request (O4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Counting and paging jobs in a table with a long history (O1)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from datetime import timedelta

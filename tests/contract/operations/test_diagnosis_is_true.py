@@ -1,7 +1,5 @@
 """What `explain` and `status` say about a job is what a real worker then does with it (H4)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

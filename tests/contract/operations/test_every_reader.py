@@ -4,8 +4,6 @@ The other tests say what each of them answers. This one asks only that none brea
 It discovers commands, flags and pages. A new feature needs a line in `declare`, and one in `fill`.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import pickle

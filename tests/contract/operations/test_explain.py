@@ -1,7 +1,5 @@
 """Explaining why a job isn't running (H4), and the commands that fix it (O3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A failing job or row is visible until it has ended, also behind a backlog (O8)."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

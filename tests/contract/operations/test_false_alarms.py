@@ -1,7 +1,5 @@
 """`status` raises no alarm about workers that have only just taken over (O8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Finding one job by its name and key (O1)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Every way to a replay says that a job may be half done (H4, O2)."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import sys

@@ -1,7 +1,5 @@
 """The attempt history of each job and queue, and its charts (D6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta

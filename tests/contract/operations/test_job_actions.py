@@ -1,7 +1,5 @@
 """Run now, restore, rerun and prioritize, and the rules that all changes share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Listing, filtering, showing and counting jobs (O1)."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterator
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """An operator changes a pending job's time or priority (O7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

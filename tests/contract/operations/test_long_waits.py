@@ -1,7 +1,5 @@
 """Work that could wait forever, or that comes as a surprise, is named where an operator looks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A question finds a job that changes its state meanwhile. Each test moves it before each statement in turn (O9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Replaying and purging dead and blocked jobs (O2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

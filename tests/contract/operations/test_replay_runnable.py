@@ -1,7 +1,5 @@
 """Replaying only the blocked jobs that the program can now run (O3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

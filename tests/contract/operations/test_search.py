@@ -1,7 +1,5 @@
 """Filters and text search select the same jobs on every database (O1)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

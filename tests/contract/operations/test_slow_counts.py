@@ -1,7 +1,5 @@
 """A slow count isn't an outage, and a hang is still reported. The time between scrapes is simulated."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

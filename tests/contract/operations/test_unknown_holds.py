@@ -1,7 +1,5 @@
 """A job with the `hold` of a newer Rowlock is left alone, unless somebody cancels it (S1)."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`rowlock workers`: which processes are alive, which queues they serve, and which jobs they run (H7)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Records of one key run one at a time, whatever table they are in; others do not wait (C6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

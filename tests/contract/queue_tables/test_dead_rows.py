@@ -1,7 +1,5 @@
 """List, replay and purge the dead rows of queue tables (Q16)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

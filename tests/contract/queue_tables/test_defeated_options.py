@@ -1,7 +1,5 @@
 """A queue table does what was asked, or the start is refused (Q6, Q9, Q13)."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable

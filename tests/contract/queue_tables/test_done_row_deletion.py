@@ -1,7 +1,5 @@
 """A worker deletes done rows only if that works, and costs no row that must stay (N11, Q3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """An outbox in another library's shape works, or is refused before a row runs (Q3, Q12)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A server's idle session timeout must not end the claim of a running handler (C1, C6, L8)."""
 
-from __future__ import annotations
-
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.engine import make_url

@@ -1,7 +1,5 @@
 """Queue tables with every kind of key, payload, timestamp and name, in every claim form (Q1, Q4)."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping

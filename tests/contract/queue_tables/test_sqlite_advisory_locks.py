@@ -1,7 +1,5 @@
 """On SQLite, one worker serves the queues with advisory locks, and keeps the locks itself (C6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

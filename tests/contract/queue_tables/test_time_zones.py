@@ -1,7 +1,5 @@
 """A time in a user's table is the same instant in any zone of the process, the session and the server (Q13, N12)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext

@@ -1,7 +1,5 @@
 """An archive's `keep` sweeps the whole archive, so it yields to that table's other rules (N4, N7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The foreign keys that the server reports for a user's table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """An override that may be meant to keep rows for longer stops every sweep until it is corrected (N5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -4,8 +4,6 @@ The checks know nothing of Rowlock's code. They only read both tables before and
 ROWLOCK_TEST_SEED chooses other cases.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Retention loses and keeps no row wrongly, in random schemas (N7, N13). ROWLOCK_TEST_SEED chooses other ones."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Retention of Rowlock's own tables: which rows are deleted, and when (N2, N3, N5)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial

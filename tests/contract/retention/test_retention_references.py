@@ -1,7 +1,5 @@
 """Retention of tables that other tables refer to (N13), and how it reports that it has stopped (N14)."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence

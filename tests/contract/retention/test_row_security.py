@@ -1,7 +1,5 @@
 """Row-level security costs no row, and makes none run twice, in retention and in queue tables (N13, Q3)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """A sweep's pauses and the size of its transactions follow the time of its statements. That time is simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

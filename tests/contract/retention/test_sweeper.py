@@ -1,7 +1,5 @@
 """The sweeper: one at a time, in batches, resuming after failures and reclaiming space (N3, N8-N10)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """Vacuum comes however long the history is, and `status` names what holds it back (S5, O8, H6)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager

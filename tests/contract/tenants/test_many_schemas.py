@@ -1,7 +1,5 @@
 """One application and one worker for a list of schemas."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Commands and the dashboard cover all tenant schemas."""
 
-from __future__ import annotations
-
 import html
 import io
 import pickle

@@ -1,7 +1,5 @@
 """With tenants, every change, and every read by id, key or name, must choose its schema (V3)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Cancelling in the test kit, where advancing the clock simulates polls (X1, O4)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`assert_idempotent` detects handlers that aren't safe to rerun after a crash (X6)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack

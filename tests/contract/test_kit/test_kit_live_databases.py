@@ -1,7 +1,5 @@
 """`TestApp` spares a database that a live worker serves, and guards a transaction on PostgreSQL (X1)."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from contextlib import closing, suppress

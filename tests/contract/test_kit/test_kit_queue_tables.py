@@ -1,7 +1,5 @@
 """Queue tables in the test kit, with a file, a given engine and a single connection (X, Q)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

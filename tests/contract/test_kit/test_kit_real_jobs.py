@@ -1,7 +1,5 @@
 """`TestApp` tells real jobs from those that tests have left, also if no worker runs (X1)."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

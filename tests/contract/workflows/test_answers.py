@@ -1,7 +1,5 @@
 """An operator's signal answers the question that they mean, or nothing (U14, U18)."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """A stored compensation runs, or is dropped on purpose, or is reported (U19 to U22)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import sys

@@ -1,7 +1,5 @@
 """`ctx.cancel_after` gives a whole workflow a deadline (U26)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """A wake-up leaves out a saved enqueue, signal or cancel. It repeats other writes, so a warning reports them (U27)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

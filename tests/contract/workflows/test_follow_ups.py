@@ -1,7 +1,5 @@
 """No ordinary end of a job waits for a scan. Here, each scan behaves as if its turn never came (U11, U15, P3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """A saga compensates after an interrupted step, and only a forced replay retries a failure that steps have followed."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """No accepted signal is lost silently, jobs publish values, and they continue as new (U15..U18)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator

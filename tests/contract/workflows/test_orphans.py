@@ -1,7 +1,5 @@
 """A child whose parents have all given up doesn't start, and isn't adopted (U11)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

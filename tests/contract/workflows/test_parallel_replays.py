@@ -1,7 +1,5 @@
 """One replay retries every branch that has failed or timed out, unless a step has reacted to that (U5, U6)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

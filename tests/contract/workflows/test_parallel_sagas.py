@@ -1,7 +1,5 @@
 """A refund doesn't overtake a charge that runs in another branch of the saga."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`ctx.agather` lets every branch end, and going on after a failure in a `TaskGroup` shows itself (U6, U12)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

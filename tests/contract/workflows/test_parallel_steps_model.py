@@ -6,8 +6,6 @@ The last test adds timeouts, reactions and a semaphore, and replays each job aft
 `ROWLOCK_TEST_PROGRAMS=500` tries more programs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """The dashboard and the commands show how far a saga is, and offer only what works (U18)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

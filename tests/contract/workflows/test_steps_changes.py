@@ -1,7 +1,5 @@
 """Changed code and a forgotten `await` stop a job before they can repeat or skip work (U12, U23, U24)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

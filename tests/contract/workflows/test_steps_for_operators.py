@@ -1,7 +1,5 @@
 """The command line and the job's page show steps, and hide their values (U14)."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import html

@@ -6,8 +6,6 @@ No run may take unchanged code for changed code.
 `ROWLOCK_TEST_PROGRAMS=500` tries more programs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Every attempt sees the same past, and a final failure can always be compensated (U3, U5, U6)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A stopped saga keeps its key and its parent, a job on hold can't be claimed, and a late cancel stops nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

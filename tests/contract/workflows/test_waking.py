@@ -1,7 +1,5 @@
 """One round of the waker treats each job by its own state and its own wait (U9, U10)."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any

@@ -3,8 +3,6 @@
 `<!-- docs: check NAME -->` calls the function NAME at that place. Its argument has the page's names as attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from io import StringIO

@@ -1,7 +1,5 @@
 """Checks of docs/guides/set-up/django.md. Each runs a test in the page's project."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of docs/guides/when-jobs-run/fairness.md."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of docs/guides/switch/from-arq-and-huey.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager

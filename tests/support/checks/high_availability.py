@@ -1,7 +1,5 @@
 """Checks of docs/guides/production/high-availability.md."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of docs/guides/write-jobs/jobs.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from support.checks import printed

@@ -1,7 +1,5 @@
 """Checks of docs/guides/production/long-jobs.md."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

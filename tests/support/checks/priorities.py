@@ -1,7 +1,5 @@
 """Checks of docs/guides/when-jobs-run/priorities.md."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of docs/guides/other-systems/queue-tables.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import delete, insert, select

@@ -1,7 +1,5 @@
 """Checks of docs/guides/production/retention.md."""
 
-from __future__ import annotations
-
 import shutil
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks of docs/guides/write-jobs/sagas.md."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

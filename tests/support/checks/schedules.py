@@ -1,7 +1,5 @@
 """Checks of docs/guides/when-jobs-run/schedules.md."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from importlib import import_module
 from typing import Any

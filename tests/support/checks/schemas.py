@@ -1,7 +1,5 @@
 """Checks of docs/guides/production/schemas.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rowlock.testing import TestApp

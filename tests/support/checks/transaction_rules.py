@@ -1,7 +1,5 @@
 """Checks of docs/reference/transaction-rules.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy.orm import Session

@@ -1,7 +1,5 @@
 """Checks of docs/guides/write-jobs/transactions.md."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy.orm import Session

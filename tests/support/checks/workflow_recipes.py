@@ -1,7 +1,5 @@
 """Checks of docs/guides/write-jobs/workflow-recipes.md."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

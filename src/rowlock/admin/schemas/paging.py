@@ -3,8 +3,6 @@
 Each schema has its own ids, so the cursor has a position for each. With one database, it is simply an id.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 import zlib

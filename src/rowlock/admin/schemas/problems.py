@@ -1,7 +1,5 @@
 """Merge the same problem of several schemas into one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The schemas that a command or a page covers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import ParamSpec, TypeVar
 

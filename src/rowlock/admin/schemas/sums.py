@@ -1,7 +1,5 @@
 """Add up what was read in several schemas. Each function takes the results by database name."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """The queues and failure groups of many schemas, with one statement for each that has no failures."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

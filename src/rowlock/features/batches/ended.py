@@ -1,7 +1,5 @@
 """The summary that a batch's callback gets."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Self, override
 

@@ -1,7 +1,5 @@
 """Find the batches whose callbacks won't be enqueued without a person."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any

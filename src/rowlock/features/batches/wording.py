@@ -1,7 +1,5 @@
 """Say what a batch is for. A workflow keeps its children and compensations in batches that have no callback."""
 
-from __future__ import annotations
-
 from rowlock.features.batches.sql import BatchStatus, Summary
 
 

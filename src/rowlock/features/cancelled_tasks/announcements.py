@@ -1,7 +1,5 @@
 """Enqueue the jobs that announce a cancel to Celery. `celery/revocations.py` has their handler."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 

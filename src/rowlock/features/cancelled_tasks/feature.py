@@ -5,8 +5,6 @@ job, but only `celery worker` is sure to reach Celery's results. So the worker t
 a job for it (`announcements.py`). That worker may belong to a program without Celery, so this isn't in the adapter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, override
 

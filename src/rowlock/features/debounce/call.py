@@ -1,7 +1,5 @@
 """A debounced call, as it is stored."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Two transactions can enqueue in one order and commit in the other. The applicati
 last commit, and so must the job. A lock on the key would ensure that, but would make enqueues wait for each other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The background service that merges debounced calls, releases their jobs and enqueues successors."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from time import monotonic
 from typing import Any

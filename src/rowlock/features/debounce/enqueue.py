@@ -1,7 +1,5 @@
 """Store debounced calls in the transaction of their enqueue."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Report debounced jobs that a steady stream of calls keeps from running."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The background service that cancels expired jobs."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from rowlock.features.expiry.sql import cancel_expired, next_expiry

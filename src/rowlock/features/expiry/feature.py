@@ -8,8 +8,6 @@ Workers don't coordinate their expirers. Each skips locked rows, and checks a jo
 may have been claimed or been given more time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, override
 

@@ -1,7 +1,5 @@
 """The background service that passes follow-ups to the other features."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rowlock.features.follow_ups import sql

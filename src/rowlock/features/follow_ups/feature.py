@@ -9,8 +9,6 @@ workers, a hook gets the same job again, and must be idempotent. It returns the 
 rows stay for a later poll.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, override
 

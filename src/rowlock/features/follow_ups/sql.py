@@ -1,7 +1,5 @@
 """The statements that read and delete follow-ups. `store/jobs/follow_ups.py` inserts them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

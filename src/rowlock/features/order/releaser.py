@@ -1,7 +1,5 @@
 """The background service that releases ordered jobs whose predecessor has ended without a claim."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from rowlock.features.order import sql

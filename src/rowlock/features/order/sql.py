@@ -1,7 +1,5 @@
 """The statements that find and release parked jobs whose turn has come."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

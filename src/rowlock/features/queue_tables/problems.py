@@ -1,7 +1,5 @@
 """Report the groups of a FIFO that wait for their first row."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Consume one queue table: claim and settle rows, and dead-letter those without attempts left."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from rowlock.features.queue_tables.handler import RowRegistry

@@ -3,8 +3,6 @@
 The polling thread exists only while callers wait. It serves both sync and async callers with one connection.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future, InvalidStateError

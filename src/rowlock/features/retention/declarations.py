@@ -1,7 +1,5 @@
 """The retention methods of `App`: `lifecycle`, `retention_floor` and `retention_guard`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """An archive's `keep`. It sweeps the whole archive, whoever wrote a row, so it must not contradict another rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from rowlock.errors import DeclarationError

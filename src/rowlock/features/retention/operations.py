@@ -1,7 +1,5 @@
 """Preview retention: `app.retention`."""
 
-from __future__ import annotations
-
 from rowlock.features.retention.plan import plan_tables
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan

@@ -1,7 +1,5 @@
 """The setting `retention.overrides`, with which operators change how long a table keeps its rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Report to `app.status()` if retention has stopped."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Apply a sweep's rules for foreign keys when an operator deletes the dead rows of a queue table."""
 
-from __future__ import annotations
-
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 

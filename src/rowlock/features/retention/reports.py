@@ -1,7 +1,5 @@
 """Data classes for retention: minimum windows, plans and reports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Find rows left in the original database after their table moved to the telemetry database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from sqlalchemy import func, select

@@ -1,7 +1,5 @@
 """The call that a schedule enqueues: check it, store it, and restore it for the job's current declaration."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Decide which scheduled runs to enqueue, and which missed ones to skip."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from itertools import chain, islice

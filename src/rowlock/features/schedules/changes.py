@@ -1,7 +1,5 @@
 """Create, change, pause and delete stored schedules. Unless noted, a function needs an open transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Describe a cron expression in English."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 

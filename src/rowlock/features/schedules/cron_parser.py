@@ -1,7 +1,5 @@
 """Parse a cron expression strictly. Each error suggests what to write instead."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

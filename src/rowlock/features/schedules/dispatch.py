@@ -4,8 +4,6 @@ One transaction locks the rows, inserts the jobs and moves the cursors. So each 
 however many workers run, and none after the row's deletion has committed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field

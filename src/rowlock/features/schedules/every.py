@@ -1,7 +1,5 @@
 """Fixed intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 

@@ -4,8 +4,6 @@ Heartbeats only decide when changed times take effect, and when a schedule count
 schedule's row is what prevents duplicate runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 

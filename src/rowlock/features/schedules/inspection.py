@@ -1,7 +1,5 @@
 """Describe stored and declared schedules, and find those that need attention."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

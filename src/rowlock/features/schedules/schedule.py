@@ -1,7 +1,5 @@
 """A schedule's times, with its catch-up and overlap options."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

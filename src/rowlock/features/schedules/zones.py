@@ -1,7 +1,5 @@
 """Find a time zone by its name."""
 
-from __future__ import annotations
-
 import difflib
 from contextlib import suppress
 from zoneinfo import ZoneInfo, available_timezones

@@ -3,8 +3,6 @@
 A wait takes the oldest signal of its name. So without this check, a second answer to one step would approve the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The statements that pass a job's cancel on to its children, and that stop them before it compensates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

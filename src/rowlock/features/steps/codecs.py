@@ -1,7 +1,5 @@
 """Find the types of steps' results and of signals' values."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """The background service that runs the compensations of sagas."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from sqlalchemy.exc import DBAPIError

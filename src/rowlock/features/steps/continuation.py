@@ -4,8 +4,6 @@ To continue as new, the next run's arguments travel with the settlement, whose t
 So a crash or a cancel leaves either the old run with all its steps, or the new run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Workers of format 1 refuse a kind that they don't know, but never read published
 Their `number` is the negated number of their run, which tells them from users' values and from an earlier run's notes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import select, text

@@ -5,8 +5,6 @@ So it is stored as not ordered, and runs in the workflow's turn. A descendant wi
 because two workflows could each have the turn that the other's child needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

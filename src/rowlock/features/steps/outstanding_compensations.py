@@ -1,7 +1,5 @@
 """Protect outstanding compensations from operators' changes, and report those that don't run by themselves."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

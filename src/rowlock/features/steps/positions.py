@@ -1,7 +1,5 @@
 """Count the unfinished workflows at each step."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describe an enqueue, a signal and a cancel for `writes.py`: which are equal, and which rows each leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any

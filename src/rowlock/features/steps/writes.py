@@ -10,8 +10,6 @@ Rowlock doesn't learn how a caller's transaction ends. So a write in one gets a 
 for. Before the job's first step, and in another database, it looks for the write's own rows instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Dashboard permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from types import EllipsisType

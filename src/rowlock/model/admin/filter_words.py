@@ -1,7 +1,5 @@
 """Say in words what a filter selects, for a person who is about to change those jobs."""
 
-from __future__ import annotations
-
 from rowlock.model.admin.job_filter import FILTERS
 from rowlock.model.helpers.durations import spell_out
 

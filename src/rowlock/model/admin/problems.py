@@ -1,7 +1,5 @@
 """The problems that `app.status()`, `rowlock status` and the dashboard's overview report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Data that an attempt stores beside its job, on behalf of a feature."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 

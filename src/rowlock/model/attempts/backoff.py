@@ -1,7 +1,5 @@
 """The wait between a failed attempt and the next one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 

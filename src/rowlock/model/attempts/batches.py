@@ -1,7 +1,5 @@
 """The batch handle."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

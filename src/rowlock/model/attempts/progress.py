@@ -1,7 +1,5 @@
 """The progress that a handler reports."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 

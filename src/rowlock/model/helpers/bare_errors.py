@@ -1,7 +1,5 @@
 """Keep an exception without its tracebacks, which hold the local variables of every frame."""
 
-from __future__ import annotations
-
 from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 

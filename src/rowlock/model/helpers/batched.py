@@ -1,7 +1,5 @@
 """Split a sequence into parts, for statements that take a limited number of values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 

@@ -1,7 +1,5 @@
 """Find a class by a name from the database, without running any code."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Read the defaults that a table or a model declares. No default is ever called, because it may have an effect."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence

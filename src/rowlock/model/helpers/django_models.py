@@ -1,7 +1,5 @@
 """Describe a Django model as a table. This reads only the model's `_meta`, so it needs no import of Django."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

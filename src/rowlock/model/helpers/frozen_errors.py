@@ -4,8 +4,6 @@
 refuses that, and the refusal then takes its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast

@@ -5,8 +5,6 @@ NameError for it. So reading has two steps here. The first leaves such a name as
 evaluates one annotation, and is only for those that Rowlock needs.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from annotationlib import Format

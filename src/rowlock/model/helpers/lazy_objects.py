@@ -1,7 +1,5 @@
 """Look at a user's modules without evaluating the lazy objects in them, which may run a query or an import."""
 
-from __future__ import annotations
-
 from types import ModuleType
 from typing import Any, TypeGuard
 

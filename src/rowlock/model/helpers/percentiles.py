@@ -3,8 +3,6 @@
 Unlike percentiles, such counts can be added up over workers, jobs and periods.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 

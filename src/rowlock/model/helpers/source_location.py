@@ -1,7 +1,5 @@
 """Source locations of declarations, for messages, default job names and resolving local annotations."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from pathlib import PurePath

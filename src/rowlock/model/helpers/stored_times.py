@@ -1,7 +1,5 @@
 """Times in the structs that are stored as JSON. They also work while freezegun replaces `datetime` with a subclass."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any
 

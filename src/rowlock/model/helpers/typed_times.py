@@ -1,7 +1,5 @@
 """Parse a time that a person has typed, in a command or a form."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, tzinfo
 

@@ -1,7 +1,5 @@
 """Check that prepared calls can be written in one transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The job groups of this process. A handler process looks up its job here."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Find out what a handler returns, from its annotation or its source."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

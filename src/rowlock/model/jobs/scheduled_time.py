@@ -3,8 +3,6 @@
 It is stored in a header, because every retry, wait and replay moves the job's `run_at`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 

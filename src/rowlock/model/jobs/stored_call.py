@@ -4,8 +4,6 @@ Releases read each other's rows, so the JSON names here never change, and a new 
 attribute, keep its JSON name with `msgspec.field(name=…)`. Decoding ignores unknown fields.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import UTC
 from functools import cached_property

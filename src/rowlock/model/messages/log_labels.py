@@ -1,7 +1,5 @@
 """Identify a job, or a row of a queue table, in the log."""
 
-from __future__ import annotations
-
 
 def record_noun(is_row: bool) -> str:
     """Return what a record is called. A queue table's row isn't one of `rowlock jobs`."""

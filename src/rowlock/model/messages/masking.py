@@ -1,7 +1,5 @@
 """Hide the passwords of URLs in messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """The annotations of a class, with names looked up and type variables replaced by their types."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterable, Mapping

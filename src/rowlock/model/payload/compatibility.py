@@ -1,7 +1,5 @@
 """Check whether a payload stored with one schema can be decoded with another, without changing its meaning."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from rowlock.model.payload.fingerprint import ABSENT, DEFAULT

@@ -6,8 +6,6 @@ A field's path is built only on an error: each container prepends its segment as
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

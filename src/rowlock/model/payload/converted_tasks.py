@@ -1,7 +1,5 @@
 """Keep a converter from running a stored Celery task that a plain job would misread, or run only in part."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, cast

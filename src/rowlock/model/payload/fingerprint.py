@@ -8,8 +8,6 @@ signature's, a dash, and one mark for each optional parameter in alphabetical or
 `f(7, 2)` has the fingerprint `<64 digits>-10`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

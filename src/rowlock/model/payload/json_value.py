@@ -3,8 +3,6 @@
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Collection, Mapping

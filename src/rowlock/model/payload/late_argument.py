@@ -1,7 +1,5 @@
 """The base class of an argument that a feature supplies after the call was prepared."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Self
 

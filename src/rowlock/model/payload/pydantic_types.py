@@ -3,8 +3,6 @@
 pydantic is imported only when a declaration uses one of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

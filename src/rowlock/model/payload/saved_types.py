@@ -4,8 +4,6 @@ A `Decimal` that its annotation declares is stored as a plain string, and only t
 can't get a tag as well, because workers of earlier releases would refuse it. So its schema is saved beside it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, cast
 

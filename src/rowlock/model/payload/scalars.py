@@ -4,8 +4,6 @@ A value of a subclass (an IntEnum member for an int, a driver's own UUID class) 
 are equal. It comes back as the declared type.
 """
 
-from __future__ import annotations
-
 import binascii
 import math
 import re

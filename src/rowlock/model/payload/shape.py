@@ -1,7 +1,5 @@
 """`Shape`, the compiled codec of a type, and `TypeMismatch`, the error that it raises."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias

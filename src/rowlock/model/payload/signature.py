@@ -3,8 +3,6 @@
 Each error names the job, the parameter and the rule.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import types

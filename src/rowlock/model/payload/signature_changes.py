@@ -1,7 +1,5 @@
 """Describe how two schemas of a job's parameters differ, for a person who has to write the `accepts` entry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -5,8 +5,6 @@ codec pays before it converts a collection or a long string. It pays the least t
 fits never runs out. The exact size is checked afterwards.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar

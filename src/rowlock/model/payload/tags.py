@@ -10,8 +10,6 @@ This doesn't depend on the value's type, because another program, or a later dep
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
 
-from __future__ import annotations
-
 from typing import Any
 
 _WRAPPER = "$tagged"

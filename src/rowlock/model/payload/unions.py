@@ -7,8 +7,6 @@ dataclasses) it also names the member, as in `{"UUID": "…"}`, so that the hand
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations, tee
 from typing import Any, NamedTuple

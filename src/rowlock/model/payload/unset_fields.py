@@ -7,8 +7,6 @@ stored all the same, because locks and searches read them, and a deploy can chan
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
-from __future__ import annotations
-
 from typing import Any
 
 UNSET = "$unset"

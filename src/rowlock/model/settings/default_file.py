@@ -1,7 +1,5 @@
 """Find the settings of an application that got none, and notice a file that was meant for it, but isn't read."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import cast

@@ -4,8 +4,6 @@ Types and bounds are the annotations in `settings.py`, and msgspec checks the va
 because its own messages can quote a secret, and lack the names of queues and databases.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Read a file of settings, or one with a secret. A wrong path, such as a device or a dump, must not fill the memory."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find a job by its name and key, without reading the history of other jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sqlalchemy import column

@@ -1,7 +1,5 @@
 """Count jobs by their last error, as exactly as it is stored. Filters select by the same expressions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

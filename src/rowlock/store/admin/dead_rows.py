@@ -1,7 +1,5 @@
 """What operators see of a queue table's dead rows, and of a change to them. The feature has the statements."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

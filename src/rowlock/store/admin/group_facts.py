@@ -4,8 +4,6 @@ The groups come from an index that has neither messages nor attempts. Reading ev
 long, so these queries read only the rare jobs that matter, and compare a limited number of errors.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

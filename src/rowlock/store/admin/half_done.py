@@ -3,8 +3,6 @@
 Such a job was interrupted itself, or its replay also replays an interrupted child, at any depth.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 

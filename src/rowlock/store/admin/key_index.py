@@ -1,7 +1,5 @@
 """Read the jobs that have or had a key, in any state, through the index `rowlock_job_key`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

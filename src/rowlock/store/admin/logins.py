@@ -1,7 +1,5 @@
 """The dashboard's login sessions. They are in the database, so a log-out reaches every dashboard process."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from sqlalchemy import Connection, select

@@ -1,7 +1,5 @@
 """The dashboard's forms that work only once. They are in the database, so every dashboard process knows them."""
 
-from __future__ import annotations
-
 import hashlib
 
 from sqlalchemy import Connection

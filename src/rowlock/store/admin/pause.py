@@ -1,7 +1,5 @@
 """Pause and resume queues. The claim statements skip paused queues."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Set the priority of pending jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, override

@@ -1,7 +1,5 @@
 """Replay the blocked jobs that this application can now run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, override
 

@@ -3,8 +3,6 @@
 Databases disagree about the case of non-ASCII letters. So case variants are computed here and passed to the dialect.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The advice for jobs in a queue that the program doesn't declare. `status` and `explain` share it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from difflib import get_close_matches
 

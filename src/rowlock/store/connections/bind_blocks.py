@@ -1,7 +1,5 @@
 """The `with app.bind(…)` blocks that are open in the current context."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -6,8 +6,6 @@ one driver. So the given driver opens every connection, and each connection gets
 aiosqlite does the same for sqlite3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

@@ -4,8 +4,6 @@ Flask closes sessions in teardown functions. By then it has turned an error into
 the other functions. This uses Flask's signals instead of the extension, because a plain `App` has the same problem.
 """
 
-from __future__ import annotations
-
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Detects libraries that replace threads with greenlets."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -1,7 +1,5 @@
 """How long a handler's calls wait for the database. An error would cost its job an attempt, and waiting doesn't."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from time import monotonic
 from typing import Protocol

@@ -4,8 +4,6 @@ Each installation of Rowlock's tables has a random id, which is compared. URLs a
 database, and one can reach a different database later.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress

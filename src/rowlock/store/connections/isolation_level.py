@@ -4,8 +4,6 @@ Handlers run at READ COMMITTED. At a stricter level, a lease renewal would keep 
 correct `with_for_update()` would fail whenever it has to wait.
 """
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine

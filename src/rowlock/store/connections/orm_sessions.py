@@ -1,7 +1,5 @@
 """Keep facts about the application's ORM sessions without changing them."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from weakref import ref

@@ -1,7 +1,5 @@
 """The order in which a worker's queries get its few connections. Other queries use the callers' pool."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

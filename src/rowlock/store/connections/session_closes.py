@@ -6,8 +6,6 @@ methods are wrapped, only while it has something to lose. `close` includes a sub
 close leads through `_close_impl`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, nullcontext

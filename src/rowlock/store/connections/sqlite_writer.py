@@ -7,8 +7,6 @@ savepoint.
 The test kit uses this thread for servers, too. There, each function runs alone, on a connection from the pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -1,7 +1,5 @@
 """A database as the application gives it: a URL, an engine, or a sync and an async engine."""
 
-from __future__ import annotations
-
 import re
 from typing import Protocol, TypeAlias, runtime_checkable
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Which database holds Rowlock's own telemetry, event and audit tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from rowlock.store.connections.database import Database

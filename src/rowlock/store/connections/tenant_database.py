@@ -1,7 +1,5 @@
 """A tenant schema: an entry of `database.<name>.schemas`, which shares its parent database's connections."""
 
-from __future__ import annotations
-
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 

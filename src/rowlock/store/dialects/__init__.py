@@ -1,7 +1,5 @@
 """One folder for each kind of database. Each implements the hooks of `base.Dialect`."""
 
-from __future__ import annotations
-
 from sqlalchemy.engine import URL
 
 from rowlock.errors import UnsupportedDatabase

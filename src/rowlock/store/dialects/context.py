@@ -1,7 +1,5 @@
 """The view that a dialect has of its database."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 

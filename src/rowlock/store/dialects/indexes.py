@@ -1,7 +1,5 @@
 """The SQL with which a dialect makes a query use the indexes of the job table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 DDL that waits for a table lock blocks every later statement, so migrations use short lock timeouts and retry.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Generator

@@ -5,8 +5,6 @@ small table reads every row, and still does when the table is large. The applica
 deferred triggers, must keep the application's settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
 

@@ -4,8 +4,6 @@ The server skips the rows that a policy hides, without an error, while its ON DE
 gets the rows that any permissive policy and every restrictive one allow. Conditions are only compared as text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ If it is True or False, the driver ignores `isolation_level`. With False, a tran
 `commit()` and `rollback()` do nothing.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from typing import Any

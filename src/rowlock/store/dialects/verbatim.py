@@ -3,8 +3,6 @@
 A `column_type` is the type's name as the server's catalog has it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import sqlalchemy as sa

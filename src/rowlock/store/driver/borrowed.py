@@ -1,7 +1,5 @@
 """Present a driver's open connection to SQLAlchemy, so that the store's functions can run on it."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 

@@ -7,8 +7,6 @@
 Nothing is closed here. The owner of a connection asks before it uses it, and replaces it only then.
 """
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 

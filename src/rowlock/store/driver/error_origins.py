@@ -1,7 +1,5 @@
 """Remember which connection has raised a driver's error. The drivers don't say, and a handler may use several."""
 
-from __future__ import annotations
-
 _ORIGIN = "rowlock_connection_id"
 
 

@@ -4,8 +4,6 @@ A fixed period assumes a fast server. Once a round trip outlasts it, polls and c
 renewals. Those three are never throttled.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from math import inf
 from time import monotonic

@@ -1,7 +1,5 @@
 """The socket of a driver's connection. Shutting it down is the only way to end a thread's wait for a silent server."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -7,8 +7,6 @@ its insert takes, so all are due in time, and before the jobs of the next enqueu
 Python's clock may stand still, so on SQLite and under a test clock, jobs are inserted in the order of their calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -8,8 +8,6 @@ A bug must not start compensations. So a deadline never ends a job that is dead 
 descendant. An operator's replay starts the deadline anew.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from datetime import datetime, timedelta
 from typing import Any

@@ -7,8 +7,6 @@ A follow-up only says which job to check. So a needless or repeated one is harml
 waits for no other transaction, and no worker deletes one that it hasn't handled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from sqlalchemy.engine import Connection

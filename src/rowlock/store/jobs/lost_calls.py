@@ -5,8 +5,6 @@ or compensates. A call with the same arguments stays a duplicate, because a `pos
 must not fail. Only the key of a running or compensating job costs a statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

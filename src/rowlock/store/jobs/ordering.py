@@ -8,8 +8,6 @@ because it would miss a successor that isn't committed yet. A job can also end w
 Then `features/order/` releases the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from sqlalchemy.engine import Connection

@@ -1,7 +1,5 @@
 """Store the job versions that a worker can run, so that its claims can name all of them by one id."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 from sqlalchemy import select, text

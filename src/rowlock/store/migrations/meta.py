@@ -1,7 +1,5 @@
 """The table `rowlock_meta`: the installation's id, and a row for each migration that has begun."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection, select, text
 
 from rowlock.store import schema

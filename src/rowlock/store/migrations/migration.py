@@ -3,8 +3,6 @@
 A process can die after a step but before recording its progress, so every step must be idempotent.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

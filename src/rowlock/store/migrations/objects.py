@@ -1,7 +1,5 @@
 """The tables, indexes and constraints of `schema.py`, and how those of a database differ from them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from sqlalchemy import Connection, inspect

@@ -3,8 +3,6 @@
 The script records its progress as `Migration.apply` does. So after an error, `migrate` or a new script continues it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from sqlalchemy import Connection

@@ -1,7 +1,5 @@
 """The values that a claim or a poll takes and returns."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol

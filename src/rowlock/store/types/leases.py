@@ -1,7 +1,5 @@
 """The values with which a lease is renewed, or ended by a settlement or a maintenance service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The rows that an enqueue inserts, and the jobs that it finds by their keys."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from operator import attrgetter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Notifications of other processes' enqueues."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The versions of jobs that a worker can run."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar

@@ -1,7 +1,5 @@
 """The pages of batches."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store

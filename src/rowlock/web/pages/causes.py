@@ -1,7 +1,5 @@
 """The problems that a page shows above its list."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 

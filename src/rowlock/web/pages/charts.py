@@ -1,7 +1,5 @@
 """The charts of all jobs, of one job, or of one queue."""
 
-from __future__ import annotations
-
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 

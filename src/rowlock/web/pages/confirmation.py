@@ -1,7 +1,5 @@
 """Ask in which schemas a queue or a limit should change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from starlette.responses import Response

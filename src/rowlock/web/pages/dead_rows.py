@@ -1,7 +1,5 @@
 """The dead rows of a queue table: their list, and the preview and the form that replay or purge them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

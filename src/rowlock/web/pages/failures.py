@@ -1,7 +1,5 @@
 """The page of failure groups."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """The page of limits, and its form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy.engine import Connection

@@ -1,7 +1,5 @@
 """Request parameters that several pages share."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from starlette.exceptions import HTTPException

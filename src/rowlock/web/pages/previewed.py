@@ -1,7 +1,5 @@
 """What a preview says about the jobs that it will change: their causes, and how many may be half done."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple

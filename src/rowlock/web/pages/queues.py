@@ -1,7 +1,5 @@
 """The page of queues, and its form."""
 
-from __future__ import annotations
-
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 

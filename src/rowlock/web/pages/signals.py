@@ -1,7 +1,5 @@
 """The forms on a job's page that send and discard signals."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple, cast
 
 from starlette.exceptions import HTTPException

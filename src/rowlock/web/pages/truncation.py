@@ -1,7 +1,5 @@
 """Cut a list to what a page shows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from heapq import nsmallest

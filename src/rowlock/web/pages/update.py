@@ -1,7 +1,5 @@
 """The form that changes a pending job's time or priority."""
 
-from __future__ import annotations
-
 from datetime import UTC
 
 from starlette.exceptions import HTTPException

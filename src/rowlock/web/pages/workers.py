@@ -1,7 +1,5 @@
 """The page of workers."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from rowlock.admin.schemas.sums import sum_workers

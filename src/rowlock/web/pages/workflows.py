@@ -1,7 +1,5 @@
 """The page that counts unfinished workflows by step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """The pages to which a refused filter, selection or priority returns."""
 
-from __future__ import annotations
-
 from starlette.responses import Response
 
 from rowlock.model.admin.job_filter import FILTERS

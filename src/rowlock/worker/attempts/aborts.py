@@ -3,8 +3,6 @@
 Transactional handlers and `ctx.transaction` both follow this rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import CancelledError

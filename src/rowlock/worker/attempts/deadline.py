@@ -1,7 +1,5 @@
 """An attempt's deadline. All times are monotonic seconds."""
 
-from __future__ import annotations
-
 import math
 
 from rowlock.store.lease_clock import monotonic

@@ -4,8 +4,6 @@ asyncio shares a few threads among all callers of `asyncio.to_thread`, which one
 outside of an attempt run as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Add the job's name and id to every log record that a handler emits, on any logger."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

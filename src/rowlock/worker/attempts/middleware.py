@@ -1,7 +1,5 @@
 """Call a handler inside the application's middleware: in a task, on a thread, or in a handler process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence

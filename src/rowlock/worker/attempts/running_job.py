@@ -1,7 +1,5 @@
 """What the steps of a job need from its attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto

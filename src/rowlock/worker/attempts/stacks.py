@@ -1,7 +1,5 @@
 """Find out where a running handler is, for the report of its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import traceback

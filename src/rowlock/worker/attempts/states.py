@@ -1,7 +1,5 @@
 """The states of an attempt, and the transitions between them. Nearly all attempts go from OPEN straight to CLOSED."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 
 

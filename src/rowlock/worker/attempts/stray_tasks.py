@@ -5,8 +5,6 @@ factory puts a wrapper around the coroutine that turns them into a failure of th
 tasks that no attempt started. A worker on the application's own loop doesn't install it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import weakref

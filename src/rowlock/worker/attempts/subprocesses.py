@@ -3,8 +3,6 @@
 systemd and Ctrl+C signal every process. The handler can see its subprocess die before the worker sees its own signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Update the metrics and emit the events when a record is claimed, settled or lost. This runs on the event loop."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rowlock.model.attempts.settlement import Settlement, State, retry_later

@@ -9,8 +9,6 @@ the search only renews the leases, except in a shutdown. One empty search proves
 be on its way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A shared timer for all attempt deadlines of a queue. A timer per attempt cost 10% of a short attempt's time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Keep a claimed child from starting if its parents have all given up."""
 
-from __future__ import annotations
-
 from rowlock.model.messages.log import log
 from rowlock.store.admin import orphans
 from rowlock.store.connections.database import Database

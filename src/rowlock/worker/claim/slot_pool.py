@@ -1,7 +1,5 @@
 """Share the slots of one queue among the schemas of a database, or those of a host among its queues."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Generator, Sized

@@ -3,8 +3,6 @@
 These functions read /proc, so they need Linux.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

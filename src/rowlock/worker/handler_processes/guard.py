@@ -3,8 +3,6 @@
 The guard process runs this file as a script. To save memory, the file imports nothing from Rowlock.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

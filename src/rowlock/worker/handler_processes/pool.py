@@ -8,8 +8,6 @@ No process may outlive the worker, or its handler would run beside the job's nex
 up, so a `Guard` process then kills them all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextvars import Context

@@ -7,8 +7,6 @@ The template only answers requests, and exits when the worker's socket closes. I
 that the PID can't be reused while the worker may still kill it. If it is gone, handler processes import the program.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """Store the counts and durations of attempts, for the dashboard's charts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from rowlock.store.connections.database import Database

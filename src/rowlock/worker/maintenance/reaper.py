@@ -1,7 +1,5 @@
 """End the database sessions that silent workers have left behind, where the server's own limits miss them."""
 
-from __future__ import annotations
-
 from rowlock.model.messages.log import log
 from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver_errors import is_outage

@@ -1,7 +1,5 @@
 """Requeue the jobs of dead workers, and finish jobs that were cancelled or have no attempts left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

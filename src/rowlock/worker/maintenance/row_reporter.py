@@ -1,7 +1,5 @@
 """Report what this worker does with the rows of queue tables. Unlike a job, a row stores no worker and no error."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from rowlock.worker.background_service import Service

@@ -1,7 +1,5 @@
 """The heartbeats of the background loops, for `app.health()`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime

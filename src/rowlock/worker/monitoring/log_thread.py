@@ -3,8 +3,6 @@
 A log handler blocks if nobody reads its pipe, and so does every thread that then logs to it.
 """
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading

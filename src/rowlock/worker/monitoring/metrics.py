@@ -3,8 +3,6 @@
 Their size grows with the queues, jobs and outcomes that were seen, not with the number of operations.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Reports that the system has run out of threads, processes, file descriptors or memory."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

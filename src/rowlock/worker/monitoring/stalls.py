@@ -5,8 +5,6 @@ more of these calls, and a query takes many seconds. The renewal thread runs no 
 shows such a stall. A suspended process looks the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from math import inf

@@ -1,7 +1,5 @@
 """Gauges for the current state of this process's workers."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The event loop of a standalone worker."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from functools import partial

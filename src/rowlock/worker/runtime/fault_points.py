@@ -1,7 +1,5 @@
 """Fault injection points for tests. `rowlock.testing.fault` arms them."""
 
-from __future__ import annotations
-
 POINTS = ("claiming", "claimed", "settling", "rescuer", "announcer", "renewer", "listener")
 """The core's points. A feature lists its own in `Feature.fault_points`."""
 

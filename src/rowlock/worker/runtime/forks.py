@@ -1,7 +1,5 @@
 """Remove Rowlock's signal handlers and sockets from processes that a handler forks."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

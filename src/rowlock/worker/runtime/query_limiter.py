@@ -1,7 +1,5 @@
 """Limit the concurrency of background queries when a worker serves many tenant schemas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """This process: its unique name, as stored in `claimed_by` and shown to operators, and its memory."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import secrets

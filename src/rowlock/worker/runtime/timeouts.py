@@ -1,7 +1,5 @@
 """Query timeouts, and reliable task cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Any

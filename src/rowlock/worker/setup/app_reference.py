@@ -1,7 +1,5 @@
 """References to an application: `shop`, `shop:app` or `shop:create_app("production")`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from operator import attrgetter

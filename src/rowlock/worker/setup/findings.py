@@ -1,7 +1,5 @@
 """The results of static checks, and the checks that apply to every kind of handler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from typing import NamedTuple

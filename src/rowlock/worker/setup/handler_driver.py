@@ -1,7 +1,5 @@
 """Warn if handlers can't get the driver that the database's URL selects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

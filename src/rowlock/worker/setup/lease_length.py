@@ -1,7 +1,5 @@
 """Choose lease durations. On SQLite, a handler's transaction blocks renewal, so the lease must cover the timeout."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Detect a cluster whose nodes all accept writes, and don't share locks."""
 
-from __future__ import annotations
-
 from rowlock.store.connections.database import Database
 from rowlock.store.driver_errors import address_of
 from rowlock.worker.setup.app_view import AppView

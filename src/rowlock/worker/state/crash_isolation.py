@@ -1,7 +1,5 @@
 """Decide which crash suspects a process may claim, given those that it runs. See `model/attempts/suspects.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable
 from contextlib import suppress

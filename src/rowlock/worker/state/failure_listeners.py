@@ -5,8 +5,6 @@ queues are bounded. The listeners of a `FollowUp` run in the same way. Everythin
 `_Lane._call_waiting` and `_Lane._call`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import deque

@@ -3,8 +3,6 @@
 Attachments are buffered so that handlers never wait for the write.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Beside an old transaction, claims and polls begin at bookmarks, and miss no job (C10)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta

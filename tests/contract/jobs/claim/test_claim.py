@@ -1,7 +1,5 @@
 """Claiming: order, row locks, and rows that must not block a claim (C2-C5, C7)."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

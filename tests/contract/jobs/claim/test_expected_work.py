@@ -3,8 +3,6 @@
 The poll interval is a minute, so a job that depends on a regular poll never starts in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from math import inf

@@ -4,8 +4,6 @@ Nothing here may depend on the machine's speed. So regular polls are a minute ap
 hand-off aren't counted, and the cheapest stretch of a long run decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Concurrency limits and rate limits (F2 to F4)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

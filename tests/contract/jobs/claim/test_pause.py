@@ -1,7 +1,5 @@
 """Workers claim nothing from a paused queue, and finish its running jobs (O5)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

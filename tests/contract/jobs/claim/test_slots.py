@@ -1,7 +1,5 @@
 """Slots and connections of a worker that serves queues of every claim form at once (C8, K5, H2, M1)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

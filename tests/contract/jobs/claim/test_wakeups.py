@@ -1,7 +1,5 @@
 """Notifications wake workers immediately, with polling as the fallback (K4, K3)."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """A deploy changes a job's options while one of its calls is queued. Each option has a value that wins."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Programs that change while jobs wait: enqueue-only programs, older inputs and renames (J4, J8, J10, S4, S7)."""
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """Workers announce the jobs they know, and block jobs that no worker knows (S7, S4)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A job's signature changes while jobs wait: stored schemas are compared, through deploys and rollbacks."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Ordinary functions as jobs: every kind of signature and type, from the enqueue through the database to the call."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """A caller's autocommit mode is detected with every supported SQLAlchemy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

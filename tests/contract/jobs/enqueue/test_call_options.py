@@ -2,8 +2,6 @@
 
 # contract: E1
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

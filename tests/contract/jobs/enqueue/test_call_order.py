@@ -1,7 +1,5 @@
 """The jobs of one enqueue start in the order of its calls (E13)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """An enqueue uses the caller's session and transaction, and changes no session setting (E2)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

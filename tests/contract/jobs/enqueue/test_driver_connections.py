@@ -1,7 +1,5 @@
 """Enqueues and signals join the transaction of a plain driver's connection, and leave it as it was (E2)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Enqueueing: return values, keys and validation (E1, E4, E6-E8, W3)."""
 
-from __future__ import annotations
-
 import contextvars
 import re
 import sys

@@ -1,7 +1,5 @@
 """Enqueued jobs are durable, and an application still works after a fork (E8)."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

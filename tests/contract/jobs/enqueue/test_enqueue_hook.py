@@ -1,7 +1,5 @@
 """Every job's insert runs the features' hook `enqueue_writes`, whoever creates the job (E9)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Enqueueing with any SQL mode, time zone, character set, client clock and statement size (E2, E4, E6, L2, W3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Every public write, on every kind of connection, commits and rolls back with its caller or is refused (E2)."""
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """A lone write that its session never commits is reported, and correct programs aren't blamed (E12)."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator

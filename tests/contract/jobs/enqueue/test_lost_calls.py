@@ -1,7 +1,5 @@
 """A key drops only a duplicate: a call with other arguments than a job that can't do its work raises (E14)."""
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress

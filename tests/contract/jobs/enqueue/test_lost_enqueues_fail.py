@@ -1,7 +1,5 @@
 """A lost enqueue fails its caller, but masks no other error, and skips no teardown (E12)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

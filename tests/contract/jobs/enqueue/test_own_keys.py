@@ -1,7 +1,5 @@
 """A transaction that uses one key several times. On MySQL and MariaDB, another connection looks its keys up."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

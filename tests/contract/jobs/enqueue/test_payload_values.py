@@ -1,7 +1,5 @@
 """Values round-trip through each database, and every enqueue method refuses invalid ones (W1, W2)."""
 
-from __future__ import annotations
-
 import enum
 import os
 import sys

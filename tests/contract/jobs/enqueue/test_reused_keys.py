@@ -1,7 +1,5 @@
 """An open transaction that reuses the key of an ended job makes InnoDB lock the adjacent entry of the key index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any

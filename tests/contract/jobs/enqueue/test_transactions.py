@@ -1,7 +1,5 @@
 """Enqueueing in the caller's transaction, which Rowlock never commits or rolls back (E2, E3)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

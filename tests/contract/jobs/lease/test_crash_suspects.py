@@ -1,7 +1,5 @@
 """How the records of a crashed worker run again (C5). `tests/kill/test_poison_jobs.py` has real crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Leases: each condition of ownership, renewal and expiry (L1, L4, L7)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

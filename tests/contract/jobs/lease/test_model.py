@@ -4,8 +4,6 @@ The store and support/model.py run the same steps and are compared after each. O
 simulates holders that crash and return late.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Settling in batches: what each outcome writes, with a separate check for each job (L1, L6, R1, S6, M6)."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

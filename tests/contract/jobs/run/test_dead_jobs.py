@@ -1,7 +1,5 @@
 """However a job becomes dead or blocked, there is one ERROR line and one event. Crashes: tests/kill."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

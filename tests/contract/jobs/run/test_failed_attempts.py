@@ -1,7 +1,5 @@
 """Each attempt that didn't succeed leaves a row, which goes with its record (S8), and says where it failed (S6)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import timedelta

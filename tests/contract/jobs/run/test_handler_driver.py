@@ -1,7 +1,5 @@
 """Only a URL's scheme and the installed packages choose the driver of a handler's own SQL (C8)."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 from collections.abc import Callable

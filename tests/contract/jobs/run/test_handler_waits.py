@@ -1,7 +1,5 @@
 """A handler's calls and its settlement wait for the database, so that a short stall costs no attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """A handler's SQL runs in the application's time zone, and Rowlock's own times are right in any zone (L8, Q13)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta

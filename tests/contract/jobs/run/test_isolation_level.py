@@ -1,7 +1,5 @@
 """Handlers' transactions use READ COMMITTED, so they are refused if the application has a stricter level (C7)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any

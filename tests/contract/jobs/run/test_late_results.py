@@ -1,7 +1,5 @@
 """A sync handler that completes its work shortly after its timeout has succeeded, so the work isn't repeated (R3)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

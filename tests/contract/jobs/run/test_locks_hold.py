@@ -1,7 +1,5 @@
 """A lock, a concurrency limit and a queue table's key hold for as long as their job's code runs (R3)."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -1,7 +1,5 @@
 """Middleware around sync and async handlers, in a worker and in the test kit. Processes: tests/kill."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -1,7 +1,5 @@
 """An interruption ends a job with one attempt, and no other job or row (J1)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The state that each handler outcome leads to (R1, R2, R6)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Only an error of the job's own connection can be an outage, and only if its code means one (L8, U4)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Progress updates don't block the handler, and are stored within two seconds (P2)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An attempt ends although the database refuses its data, because of its encoding or its size (R8)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

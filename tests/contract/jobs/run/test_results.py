@@ -1,7 +1,5 @@
 """Results are stored with their type until they expire (P1)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

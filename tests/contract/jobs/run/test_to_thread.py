@@ -1,7 +1,5 @@
 """An async job's `asyncio.to_thread` follows the rules of a sync job (R3)."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What a transactional job sends besides its handler's statements, and the limit that it gets (L8, K2)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from itertools import pairwise

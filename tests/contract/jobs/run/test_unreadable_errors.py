@@ -1,7 +1,5 @@
 """An attempt ends whatever its handler's exception does when Rowlock looks at it (R8)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NoReturn
 

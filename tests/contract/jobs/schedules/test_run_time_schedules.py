@@ -1,7 +1,5 @@
 """Intervals, arguments, run-time schedules and followed changes, alone and with other features (T10-T13)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A schedule's start, end and earlier names, and the time in which nobody declares it (T14-T16)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

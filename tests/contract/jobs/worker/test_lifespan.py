@@ -1,7 +1,5 @@
 """The lifespan opens before the first claim and closes after the last attempt (K6)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What a start reads and runs, and in which order (M1, M3, M5, K6)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The three strategies for claiming a row: a lease, a row lock, or an advisory lock."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta

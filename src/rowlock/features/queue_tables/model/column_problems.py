@@ -1,7 +1,5 @@
 """Find the options of a subscription that its table would defeat, because a column is missing or starts wrong."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Iterator, Mapping

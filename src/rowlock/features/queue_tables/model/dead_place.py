@@ -1,7 +1,5 @@
 """Where a subscription's dead rows are. The count, the list, a replay and a purge all select them by this."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The decorators that `jobs.subscribe(…)` returns, typed by the handlers that they accept."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from types import FrameType
 from typing import Any, TypeAlias, TypeVar

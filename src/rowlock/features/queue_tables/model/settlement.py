@@ -1,7 +1,5 @@
 """Choose a row's settlement from the outcome of its attempt."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from rowlock.model.attempts.backoff import Backoff

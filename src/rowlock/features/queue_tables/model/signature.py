@@ -1,7 +1,5 @@
 """Read the signature of a subscription's handler."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

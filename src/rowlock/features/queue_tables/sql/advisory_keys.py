@@ -1,7 +1,5 @@
 """Advisory locks of a database session."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy.engine import Connection

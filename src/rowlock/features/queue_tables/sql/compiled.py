@@ -3,8 +3,6 @@
 This works only if no column in the statement has a type that converts its values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Replay or delete dead rows that the transaction has locked. A replay reverses `settle.move_to_dead_letter`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any

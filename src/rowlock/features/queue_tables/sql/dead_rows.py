@@ -8,8 +8,6 @@ The transactions are always Rowlock's own. A caller's snapshot could hide the ro
 deferred constraint refuses a row only at the commit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager

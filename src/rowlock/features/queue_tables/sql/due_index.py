@@ -3,8 +3,6 @@
 A query in claim order would scan all future rows that have a higher priority. An idle poll would scan every future row.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 from typing import Any, NamedTuple

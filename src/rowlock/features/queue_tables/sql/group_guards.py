@@ -3,8 +3,6 @@
 Without them, two claims could take different rows of one group, if a row is inserted at its front between their reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any

@@ -3,8 +3,6 @@
 As on the other databases, all queue tables of a database share one key namespace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 

@@ -3,8 +3,6 @@
 If a row is no longer open, the handler's change stays, whatever the attempt's outcome is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Find out whether a pooler gives each transaction another database session."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect

@@ -1,7 +1,5 @@
 """Read the ids that an operator gives. Commands and forms have only text, and a table's ids can have any type."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Claim rows with row locks. The base class `LockedTable` is shared with advisory locks."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A row lock leaves no trace when its process dies, so each start is committed her
 is still there at the next claim means that the attempt was interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Times in the user's own columns: the current time, and the column's precision, often whole seconds."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Find a subscription's rows that its handler can't take, for `app.status()`."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

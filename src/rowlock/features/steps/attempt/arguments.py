@@ -3,8 +3,6 @@
 Other steps are known by their name alone, so that a deploy can change their arguments.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable

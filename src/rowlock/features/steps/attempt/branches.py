@@ -5,8 +5,6 @@ miss their saved results. So every branch runs to its end. The order in which th
 decide which error is raised.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Sequence

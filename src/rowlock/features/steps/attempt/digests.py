@@ -4,8 +4,6 @@ This runs no code of the arguments: `isinstance` would load a lazy object, and `
 It reads a bounded part of each argument, and leaves out one that it can't read, so no step becomes slow or fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Look into the exception groups that a `TaskGroup` raises."""
 
-from __future__ import annotations
-
 from rowlock.model.messages.error_text import leaves_of
 
 

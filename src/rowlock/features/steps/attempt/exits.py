@@ -4,8 +4,6 @@ A wait unwinds the handler by raising `Leave`. That alone wouldn't do, because a
 remembers the reason, each later step raises `Leave` again, and `ending.py` takes the outcome from here.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from enum import StrEnum
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Decide whether a step may do new work, or the attempt must end first."""
 
-from __future__ import annotations
-
 from rowlock.errors import SafeError
 from rowlock.features.steps.attempt.exits import Exit, Leave, run_again
 from rowlock.features.steps.attempt.failures import Failure, Failures

@@ -1,7 +1,5 @@
 """The saved steps of one attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import Any

@@ -10,8 +10,6 @@ The item is an argument that differs among the steps, and stands in their names 
 fits that too, so `Loop._has_kept_item` trusts it less.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

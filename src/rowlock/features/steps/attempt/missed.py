@@ -6,8 +6,6 @@ A deploy may remove an older step, so a step that the handler hasn't come to cou
 - The code lacks a patch that the job has taken. Code that has only lost the condition comes to all of the new steps.
 """
 
-from __future__ import annotations
-
 from rowlock.features.steps.attempt.exits import Check, Exit
 from rowlock.features.steps.attempt.journal import Journal
 from rowlock.features.steps.attempt.tasks import Tasks

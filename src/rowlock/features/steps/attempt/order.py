@@ -1,7 +1,5 @@
 """Check that a handler comes back to the steps that its earlier attempts have saved."""
 
-from __future__ import annotations
-
 from rowlock.errors import StepError
 from rowlock.features.steps.attempt.arguments import Arguments
 from rowlock.features.steps.attempt.exits import Check, Exit, run_again

@@ -1,7 +1,5 @@
 """Where a handler is when it writes outside of a step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from rowlock.features.steps.attempt.exits import Check, Exit

@@ -1,7 +1,5 @@
 """What the attempts of a run tell each other beside their steps: the calls that have begun, and a check's stop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 

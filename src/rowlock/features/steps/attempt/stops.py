@@ -3,8 +3,6 @@
 Discarding every step that ends after a stop would be simpler, but a deploy would then repeat finished parallel steps.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Know the tasks of a handler: which take steps for `ctx.agather`, which still run, and whether one was cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextvars import ContextVar

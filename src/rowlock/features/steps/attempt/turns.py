@@ -1,7 +1,5 @@
 """Let the parallel steps of one attempt take turns, on tasks and on threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Generator

@@ -1,7 +1,5 @@
 """Find the values that a lambda or a local function works on, as if they were its arguments."""
 
-from __future__ import annotations
-
 import dis
 from contextlib import suppress
 from functools import lru_cache

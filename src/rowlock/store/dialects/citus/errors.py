@@ -1,7 +1,5 @@
 """Classify driver errors on Citus."""
 
-from __future__ import annotations
-
 from rowlock.store.dialects.postgresql.errors import PostgreSQLErrors
 
 NODE_FAILED = frozenset({"08006", "53300", "57P01", "57P02", "57P03"})

@@ -1,7 +1,5 @@
 """Open and configure connections on MySQL and MariaDB."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Classify driver errors on MySQL and MariaDB."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import ClassVar

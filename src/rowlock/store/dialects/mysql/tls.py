@@ -3,8 +3,6 @@
 Modes: https://dev.mysql.com/doc/refman/8.4/en/connection-options.html#option_general_ssl-mode
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from dataclasses import dataclass, field

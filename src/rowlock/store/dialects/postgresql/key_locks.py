@@ -9,8 +9,6 @@ A key without a lock can still be taken between that check and the INSERT. So th
 lock timeout. A transaction gets only a few of these, because many subtransactions slow down the whole server.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import time

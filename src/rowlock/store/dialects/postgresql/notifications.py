@@ -1,7 +1,5 @@
 """A connection on which PostgreSQL notifies a worker of new jobs. Each notification names a queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

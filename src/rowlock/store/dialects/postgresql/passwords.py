@@ -4,8 +4,6 @@ asyncpg has its own lookup. But it keeps the backslashes of escapes, strips spac
 value. So the sync calls would log in, and the worker wouldn't.
 """
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """Read PostgreSQL's startup parameters, and apply session settings."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from operator import methodcaller
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ With a libpq before 17, psycopg waits for the answer without a timeout, and its 
 So a silent server would freeze the whole process. `psycopg[c]` uses the system's libpq, which is often that old.
 """
 
-from __future__ import annotations
-
 import sys
 from asyncio import CancelledError
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Inspect and change the schema on SQLite."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """An SQLite file: diagnose why it can't be opened, enable WAL mode, detect others' commits, and read its text."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

@@ -1,7 +1,5 @@
 """A read that runs on a thread, so that a scrape gets the previous result if it is slow."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The Prometheus text format, and aggregation across processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 

@@ -1,7 +1,5 @@
 """Per-process health reports, and the endpoint responses built from them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Build this process's health reports."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """The health endpoint's HTTP server. It has its own thread, so it responds even if the event loop is blocked."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

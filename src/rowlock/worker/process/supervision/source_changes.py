@@ -1,7 +1,5 @@
 """Notices that Python files have changed, for `rowlock run --reload`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

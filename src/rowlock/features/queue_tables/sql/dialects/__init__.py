@@ -1,7 +1,5 @@
 """One module for each kind of database. Each implements the hooks of `base.TableDialect`."""
 
-from __future__ import annotations
-
 from rowlock.features.queue_tables.sql.dialects.base import TableDialect
 from rowlock.features.queue_tables.sql.dialects.mysql import MySQLTables
 from rowlock.features.queue_tables.sql.dialects.postgresql import PostgreSQLTables
