@@ -17,7 +17,7 @@ import psutil
 from parity.program import FOLDER
 
 PATIENCE_S = 60
-_ALIKE = object()
+_ALIKE = sentinel("_ALIKE")
 _CELERY = f"{sysconfig.get_path('scripts')}/celery"  # SIGHUP can't restart `python -m celery`
 
 

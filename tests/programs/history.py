@@ -2,12 +2,11 @@
 
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from programs.program import Action, Call
 from rowlock import BatchEnded
 
-E = TypeVar("E")
 event = dataclass(frozen=True, eq=False)  # the same thing can happen twice
 
 
@@ -20,7 +19,7 @@ class History:
     def add(self, happened: object) -> None:
         self.events.append(happened)
 
-    def of(self, kind: type[E], **fields: Any) -> list[E]:
+    def of[E](self, kind: type[E], **fields: Any) -> list[E]:
         """Return the events of a kind whose fields have these values, oldest first."""
         found = [each for each in self.events if isinstance(each, kind)]
         return [each for each in found if all(getattr(each, name) == value for name, value in fields.items())]

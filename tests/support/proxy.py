@@ -20,7 +20,7 @@ import struct
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 from sqlalchemy.engine import URL, make_url
 
@@ -28,7 +28,6 @@ from support.urls import plain
 from support.waiting import BOUND, Signal
 
 Mode = Literal["pass", "refuse", "reset", "delay", "blackhole", "full"]
-T = TypeVar("T")
 LOOPBACK = frozenset({"localhost", "127.0.0.1", "::1"})
 SSL_REQUEST = struct.pack("!ii", 8, 80877103)
 """The message with which a PostgreSQL client asks for TLS."""
@@ -220,7 +219,7 @@ class Proxy:
         self._armed = self._armed_reply = self._vanish = None
         return armed is not None
 
-    def _do(self, action: Callable[[], Awaitable[T]]) -> T:
+    def _do[T](self, action: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
             return await action()
 

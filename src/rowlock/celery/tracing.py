@@ -19,8 +19,8 @@ from rowlock.adapters import HostedAttempt, PortableError
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher, Sender, Unsent
 
-NotStarted = Literal["unstarted", "postponed", "discarded"]
-How = Literal["succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", NotStarted]
+type NotStarted = Literal["unstarted", "postponed", "discarded"]
+type How = Literal["succeeded", "ignored", "retried", "failed", "rejected", "requeued", "lost", "crashed", NotStarted]
 _raised: ContextVar[dict[str, BaseException | None] | None] = ContextVar("rowlock_celery_raised", default=None)
 bootsteps: dict[int, Any] = {}
 """The running bootsteps by id. Celery's `current_app` would lead to the last application that a task has created."""

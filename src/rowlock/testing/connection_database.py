@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import Any, NoReturn
 
 from sqlalchemy.engine import Connection
 
@@ -23,9 +23,6 @@ from rowlock.store.migrations import migrate
 from rowlock.store.qualify import qualifying_tables
 from rowlock.testing import leftovers, real_jobs
 from rowlock.testing.commit_guard import CommitGuard
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class ConnectionDatabase(Database):
@@ -110,7 +107,7 @@ class ConnectionDatabase(Database):
             self.guard = CommitGuard(self.connection, refusal)
         self.run(leftovers.delete_all_rows)
 
-    def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function(conn, db, …)` on the test's connection, in this thread, one at a time."""
         with (
             self._connection_lock,
@@ -128,7 +125,7 @@ class ConnectionDatabase(Database):
         with self._connection_lock:
             return self.dialect.time_zones.session_offsets(self.connection, moments)
 
-    async def _arun(
+    async def _arun[T](
         self, kind: AccessMode, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
     ) -> T:
         return self.run(function, *args, **kwargs)

@@ -15,7 +15,7 @@ _ROUND_SECONDS = [
     *(ms / 1000 for ms in _ROUND_COUNTS[:12]),
     *(unit * number for unit in (1, 60, 3_600) for number in (1, 2, 3, 5, 10, 15, 30)),
 ]
-History = Mapping[datetime, Counters]
+type History = Mapping[datetime, Counters]
 
 
 class Bar(NamedTuple):

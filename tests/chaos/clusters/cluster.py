@@ -5,7 +5,6 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
-from typing import Generic, TypeVar
 
 from sqlalchemy.engine import URL
 
@@ -16,11 +15,8 @@ from chaos.targets import Target
 from support.own import CannotStart
 from support.waiting import TookTooLong
 
-N = TypeVar("N", bound=Node)
-AnyNode = TypeVar("AnyNode", bound=Node)
 
-
-class Cluster(Target, Generic[N]):
+class Cluster[N: Node](Target):
     """Three nodes behind a router. Each fault starts and ends with all nodes in sync."""
 
     node_class: type[N]
@@ -67,7 +63,7 @@ class Cluster(Target, Generic[N]):
         cleanup.callback(stop.set)
         return self._router.url
 
-    def own(self, node: AnyNode) -> AnyNode:
+    def own[AnyNode: Node](self, node: AnyNode) -> AnyNode:
         """Save the node's log and remove the node when the run ends."""
         self._cleanup.callback(node.remove)
         self._cleanup.callback(lambda: (self._logs / f"{node.name}.log").write_text(node.log()))

@@ -11,7 +11,7 @@ from datetime import datetime
 from itertools import islice
 from operator import attrgetter
 from time import monotonic
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from rowlock.admin.filters import checked_by
 from rowlock.admin.schemas.scope import Scope
@@ -22,12 +22,10 @@ from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord
 from rowlock.store.connections.telemetry import TELEMETRY
 
-T = TypeVar("T", JobRecord, AuditEntry)
-T_co = TypeVar("T_co", covariant=True)
 _END_OF_LIST = 0
 
 
-class _Page(Protocol[T_co]):
+class _Page[T_co](Protocol):
     @property
     def items(self) -> Sequence[T_co]: ...
     @property
@@ -58,7 +56,9 @@ class Cursor:
             raise ArgumentError(f"The page cursor {short_repr(after)} {fault}. Start again at the first page.")
         self.after = {name: int(id) if id else None for name, id in zip(self.after, ids, strict=True)}
 
-    def merge(self, pages: Mapping[str, _Page[T]], limit: int, time_of: Callable[[T], datetime]) -> MergedPage[T]:
+    def merge[T: (JobRecord, AuditEntry)](
+        self, pages: Mapping[str, _Page[T]], limit: int, time_of: Callable[[T], datetime]
+    ) -> MergedPage[T]:
         """Return the newest `limit` items of the pages that were read at this position."""
         lists = ([(name, item) for item in page.items] for name, page in pages.items())
         items = list(islice(heapq.merge(*lists, key=lambda pair: time_of(pair[1]), reverse=True), limit))

@@ -1,7 +1,6 @@
 """The schemas that a command or a page covers."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import ParamSpec, TypeVar
 
 from sqlalchemy.engine import Connection
 
@@ -10,9 +9,6 @@ from rowlock.store.connections.database import Database, StoreFunction
 from rowlock.store.connections.tenant_database import TenantDatabase
 from rowlock.store.sql_context import database_now, with_lock_timeout
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def all_schemas(databases: Mapping[str, Database]) -> list[Database]:
@@ -39,12 +35,12 @@ class Scope:
         self.failed: dict[str, Exception] = {}
         self._outages: dict[str, Exception] = {}
 
-    def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> dict[str, T]:
+    def read[**P, T](self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> dict[str, T]:
         """Run a store function that only reads in each schema. Return the results by database name."""
         read = with_lock_timeout(function) if self.has_several else function
         return self._collect(lambda db: db.run(read, *args, **kwargs), self.databases)
 
-    def each(self, call: Callable[[str], T], only: Iterable[str] | None = None) -> dict[str, T]:
+    def each[T](self, call: Callable[[str], T], only: Iterable[str] | None = None) -> dict[str, T]:
         """Call a function with each database name, or with `only` these. Return the results by name."""
 
         def call_unless_locked(db: Database) -> T:
@@ -69,7 +65,7 @@ class Scope:
             raise next(filter(None, errors.values()))
         return [name for name, error in errors.items() if error is None]
 
-    def _collect(self, call: Callable[[Database], T], names: Iterable[str]) -> dict[str, T]:
+    def _collect[T](self, call: Callable[[Database], T], names: Iterable[str]) -> dict[str, T]:
         results: dict[str, T] = {}
         for db in (self.databases[name] for name in names if name not in self.failed):
             # Skip the tenants of an unreachable database, because each would wait for its own timeout.

@@ -15,7 +15,7 @@ PAGE = 500
 START = ""
 """The `after` of the first page. It sorts before every lock."""
 
-LockName = str | bytes
+type LockName = str | bytes
 """A lock as the index has it."""
 
 

@@ -32,7 +32,7 @@ from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.settler import Settler
 from rowlock.worker.state.resources import WorkerResources
 
-FailExhausted = Callable[[int], Awaitable["list[MovedJob]"]]
+type FailExhausted = Callable[[int], Awaitable[list[MovedJob]]]
 """A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""
 MAX_EXHAUSTED_ROWS = 200
 """The max rows that one batch moves to the dead letter."""

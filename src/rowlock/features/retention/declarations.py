@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle, dedupe_floor
@@ -63,7 +63,7 @@ class RetentionDeclarations:
         """
         self._lifecycles.declare_floor(table, at_least, who=who, why=why, remedy=remedy)
 
-    def retention_guard(self, table: Any) -> Callable[[G], G]:
+    def retention_guard[G: Callable[[Sequence[Any]], object]](self, table: Any) -> Callable[[G], G]:
         """Call a function before rows of a declared table are deleted: `@app.retention_guard(Message)`.
 
         It gets at most 500 SQLAlchemy rows that no other row keeps, and returns those that may be deleted. It runs on
@@ -92,6 +92,3 @@ class RetentionDeclarations:
             return guard
 
         return declare
-
-
-G = TypeVar("G", bound=Callable[[Sequence[Any]], object])

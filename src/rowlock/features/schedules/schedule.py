@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
 from heapq import merge
-from typing import Any, Literal, TypeAlias, TypedDict
+from typing import Any, Literal, TypedDict
 
 from rowlock.errors import ArgumentError, DeclarationError
 from rowlock.features.schedules.cron import MINUTE, Cron
@@ -24,8 +24,8 @@ _LAST = datetime(9999, 1, 1, tzinfo=UTC)
 _CHOICES = {"catch_up": ("all", "latest", "none"), "overlap": ("allow", "skip")}
 OPTIONS = ("catch_up", "catch_up_max", "overlap", *_BOUNDS)
 
-Trigger: TypeAlias = Cron | Every
-When: TypeAlias = str | Cron | Every | timedelta | Sequence[str | Cron | Every | timedelta]
+type Trigger = Cron | Every
+type When = str | Cron | Every | timedelta | Sequence[str | Cron | Every | timedelta]
 
 
 class ScheduleOptions(TypedDict, total=False):

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from types import EllipsisType
-from typing import Any, TypeAlias
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ def _names(schemas: Any) -> frozenset[str]:
     return frozenset(strings)
 
 
-Authorize: TypeAlias = Callable[[Any], Access | Awaitable[Access | None] | None]
+type Authorize = Callable[[Any], Access | Awaitable[Access | None] | None]
 """A callback that authorizes a `starlette.requests.Request`. Any result other than an `Access` denies access.
 
 A sync callback runs in a thread pool.

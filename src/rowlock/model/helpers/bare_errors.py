@@ -3,7 +3,7 @@
 from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
-_UNSET = object()
+_UNSET = sentinel("_UNSET")
 
 
 def without_tracebacks(error: BaseException) -> BaseException:

@@ -3,9 +3,8 @@
 import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import TypeAlias
 
-Duration: TypeAlias = timedelta | float | str
+type Duration = timedelta | float | str
 """A timedelta, a number of seconds, or a string such as "250ms", "5m" or "1h30m"."""
 
 MILLISECOND = timedelta(milliseconds=1)

@@ -6,9 +6,7 @@ refuses that, and the refusal then takes its place.
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
-
-F = TypeVar("F", bound=Callable[..., Any])
+from typing import Any, cast
 
 
 class FrozenErrorGuard:
@@ -17,7 +15,7 @@ class FrozenErrorGuard:
     def __init__(self, manager: Any) -> None:
         self._manager = manager
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Decorate a function, as the manager does."""
         return self._manager(function)
 

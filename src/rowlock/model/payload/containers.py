@@ -22,7 +22,7 @@ from rowlock.model.payload.size_budget import ENTRY_BYTES, SHORT_LIST, paying_fo
 # share this fixed limit, so whether a value is accepted doesn't depend on the caller's stack depth.
 NESTING_LIMIT = 100
 
-_Convert = Callable[[Any], Any]
+type _Convert = Callable[[Any], Any]
 _NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable types that aren't accepted as sequences
 _SIZED = (list, tuple, set, frozenset)
 

@@ -11,9 +11,9 @@ signature's, a dash, and one mark for each optional parameter in alphabetical or
 import hashlib
 import json
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
-Schema: TypeAlias = "str | int | list[Schema] | dict[str, Schema]"
+type Schema = str | int | list[Schema] | dict[str, Schema]
 
 # This format version is part of every fingerprint. Change it only when a type's stored form changes, so that older
 # payloads get a different fingerprint.

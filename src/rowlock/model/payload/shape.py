@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from rowlock.model.payload.fingerprint import Schema
 
 # The enclosing payload classes, outermost first. They are used to detect recursive classes.
-Outer: TypeAlias = "tuple[object, ...]"
-MARK_DEFAULTS = object()
+type Outer = tuple[object, ...]
+MARK_DEFAULTS = sentinel("MARK_DEFAULTS")
 """A sentinel for the first item of an `Outer` tuple. It makes the schema mark the fields that have defaults."""
 
 _PATH_SHOWN = 12

@@ -18,7 +18,7 @@ from rowlock.store.failed_attempts import LOST
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.sql_text import uncached
 
-DeadErrors = Collection[tuple[str | None, str | None]] | None
+type DeadErrors = Collection[tuple[str | None, str | None]] | None
 """The category and the error class of each group of dead jobs, or None if they aren't all known."""
 _CHUNK = 1_000
 _CRASHED = ErrorCategory.ATTEMPTS_EXHAUSTED

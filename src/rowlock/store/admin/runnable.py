@@ -34,7 +34,7 @@ class KnownJob(NamedTuple):
     """The command of the job's host. None if Rowlock's own worker runs it."""
 
 
-KnownVersions = Mapping[JobVersion, KnownJob]
+type KnownVersions = Mapping[JobVersion, KnownJob]
 
 
 def own_jobs(versions: KnownVersions) -> set[str]:

@@ -14,14 +14,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum
 from time import monotonic, sleep
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
 from rowlock.store.migrations import blame_version
 from rowlock.store.sql_context import SqlContext
 
-T = TypeVar("T")
 MAX_TOGETHER = 64
 MAX_LOCKED_SHARE = 0.75
 """The share of the time for which the thread may hold the write lock, or wait for it.
@@ -67,7 +66,7 @@ class WriterThread:
         self._thread = threading.Thread(target=self._serve, name=f"rowlock-sqlite-{db.name}", daemon=True)
         self._thread.start()
 
-    async def submit(
+    async def submit[T](
         self, kind: AccessMode, function: Callable[..., T], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> T:
         """Run `function(conn, db, …)` on the thread, and wait for its result. Cancelling the wait doesn't stop it.

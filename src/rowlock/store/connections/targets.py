@@ -1,7 +1,7 @@
 """A database as the application gives it: a URL, an engine, or a sync and an async engine."""
 
 import re
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 from urllib.parse import unquote
 
 from sqlalchemy import Engine, make_url
@@ -14,7 +14,7 @@ from rowlock.errors import UnsupportedDatabase
 from rowlock.model.messages.masking import is_secret_option
 from rowlock.store.dialects import dialect_for
 
-Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine]
+type Target = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine]
 
 SCHEMES = {
     **dict.fromkeys(("postgres", "postgis", "pgsql", "psql"), "postgresql"),

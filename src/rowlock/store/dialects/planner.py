@@ -14,7 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from rowlock.store.driver import fast_path
 from rowlock.store.sql_text import cached_text
 
-Settings = Mapping[str, str]
+type Settings = Mapping[str, str]
 
 
 class Planner:

@@ -14,7 +14,7 @@ from typing import Any
 from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.model.jobs.job import Job
 
-Order = Sequence[Job[Any, Any]]
+type Order = Sequence[Job[Any, Any]]
 """The job of each call, in the order of the calls."""
 TICK = timedelta(microseconds=1)
 """The smallest difference between two stored times."""

@@ -20,7 +20,7 @@ from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
 from rowlock.store.sql_context import SqlContext, database_now
 
-Sql = str | Callable[[Dialect], str]
+type Sql = str | Callable[[Dialect], str]
 """SQL that all databases understand, or a function that writes it for a dialect."""
 MAX_TRIES = 5
 """Max tries of a statement that fails because another cluster node may be migrating at the same time."""

@@ -25,7 +25,7 @@ class Renewal(NamedTuple):
     busy: set[int]
 
 
-Records = Sequence[Mapping[str, Any]]
+type Records = Sequence[Mapping[str, Any]]
 """One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
 PARAMETERS = {
     "lease_ms": "bigint",

@@ -67,4 +67,4 @@ class KeyedJob(NamedTuple):
     compensation: str | None = None
 
 
-Found = list[KeyedJob]
+type Found = list[KeyedJob]

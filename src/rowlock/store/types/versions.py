@@ -2,12 +2,9 @@
 
 import hashlib
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rowlock.model.payload.fingerprint import without_marks
-
-R = TypeVar("R")
-K = TypeVar("K", bound=tuple[str, str])
 
 
 class JobVersion(NamedTuple):
@@ -17,7 +14,7 @@ class JobVersion(NamedTuple):
     fingerprint: str
 
 
-class ByVersion(dict[K, R]):
+class ByVersion[K: tuple[str, str], R](dict[K, R]):
     """A dict by job name and fingerprint. The entry of a signature also stands for each call with that signature."""
 
     def __missing__(self, version: K) -> R:

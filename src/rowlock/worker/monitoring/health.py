@@ -14,7 +14,7 @@ STUCK_S = 300.0
 IDLE_HEARTBEAT_S = 5.0
 """The heartbeat interval of an idle loop."""
 
-HealthStatus = Literal["starting", "ok", "failing", "draining", "stopped"]
+type HealthStatus = Literal["starting", "ok", "failing", "draining", "stopped"]
 
 
 class LoopReport(TypedDict):

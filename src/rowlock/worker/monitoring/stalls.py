@@ -9,11 +9,10 @@ import asyncio
 from collections.abc import Awaitable
 from math import inf
 from time import monotonic
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rowlock.model.messages.log import log
 
-T = TypeVar("T")
 TICK_S = 0.25
 MIN_STALL_S = 0.25
 """A timer that is less late shows only a busy machine. With `TICK_S`, each call of half a second is noticed."""
@@ -85,7 +84,7 @@ class Stalls:
             self._warned_at = monotonic()
             log.warning("%s while this process was stalled or suspended for %.0f s. %s", failure, self.recent_s, ADVICE)
 
-    async def excluded_from(self, deadline: asyncio.Timeout, statement: Awaitable[T]) -> T:
+    async def excluded_from[T](self, deadline: asyncio.Timeout, statement: Awaitable[T]) -> T:
         """Await a statement within its entered `deadline`, and postpone that by the length of each stall.
 
         A timeout gives up the connection, and a login needs the GIL far more often than the statement does.

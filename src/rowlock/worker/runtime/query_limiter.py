@@ -16,8 +16,8 @@ STALL_S = 1.0
 VERIFY_S = 60.0
 """A tenant schema has no heartbeat. Instead, a query checks the tables' version first, if the last check is older."""
 
-Preparation = Callable[[], Awaitable[None]]
-Send = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
+type Preparation = Callable[[], Awaitable[None]]
+type Send = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 
 
 class QueryLimits:

@@ -23,7 +23,7 @@ from rowlock.worker.monitoring.events import Event, Hooks, name_of_hook
 from rowlock.worker.runtime.threads import ThreadCall, Threads
 from rowlock.worker.runtime.timeouts import end_all
 
-Listener = Callable[[Event], object]
+type Listener = Callable[[Event], object]
 
 MAX_WAITING = 10_000
 """Further events of a listener are dropped."""

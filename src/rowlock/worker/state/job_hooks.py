@@ -6,7 +6,7 @@ Attachments are buffered so that handlers never wait for the write.
 import threading
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.store.attachments import save_if_current
@@ -16,7 +16,6 @@ from rowlock.store.feature import Attached
 from rowlock.store.lease_clock import monotonic
 from rowlock.store.types.claims import Claimed
 
-T = TypeVar("T")
 PACE_S = 0.95
 """The minimum interval between writes.
 
@@ -71,7 +70,7 @@ class AttachmentBuffer:
 class Query(Protocol):
     """The `Service.query` of the service that calls a hook."""
 
-    async def __call__(self, statement: Coroutine[Any, Any, T]) -> T:
+    async def __call__[T](self, statement: Coroutine[Any, Any, T]) -> T:
         """Await a query with that service's timeout."""
         ...
 

@@ -6,7 +6,6 @@ from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from string import Formatter
-from typing import TypeAlias
 
 from rowlock.errors import DeclarationError
 from rowlock.model.helpers.durations import Duration
@@ -111,7 +110,7 @@ class AdvisoryLock:
         return "".join(literal + text for literal, text in zip(self._literals, [*texts, ""], strict=True))
 
 
-Form: TypeAlias = RowLock | Lease | AdvisoryLock
+Form = RowLock | Lease | AdvisoryLock
 """A claim strategy."""
 
 

@@ -2,33 +2,31 @@
 
 from collections.abc import Callable, Coroutine, Sequence
 from types import FrameType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.attempts.context import Context
 from rowlock.model.attempts.outcomes import Outcome
 from rowlock.model.helpers.source_location import caller_frame
 
-_One: TypeAlias = Outcome | None
-_Each: TypeAlias = _One | Sequence[_One]
-_Answer: TypeAlias = _One | Coroutine[Any, Any, _One]
-_Answers: TypeAlias = _Each | Coroutine[Any, Any, _Each]
-Handler = TypeVar(
-    "Handler",
-    bound=Callable[[], _Answer]
+type _One = Outcome | None
+type _Each = _One | Sequence[_One]
+type _Answer = _One | Coroutine[Any, Any, _One]
+type _Answers = _Each | Coroutine[Any, Any, _Each]
+type _OfOneRow = (
+    Callable[[], _Answer]
     | Callable[[Any], _Answer]
     | Callable[[Any, Context], _Answer]
-    | Callable[[Context, Any], _Answer],
+    | Callable[[Context, Any], _Answer]
 )
-BatchHandler = TypeVar(
-    "BatchHandler",
-    bound=Callable[[], _Answers]
+type _OfManyRows = (
+    Callable[[], _Answers]
     | Callable[[Context], _Answers]
     | Callable[[list[Any]], _Answers]
     | Callable[[list[Any], Context], _Answers]
-    | Callable[[Context, list[Any]], _Answers],
+    | Callable[[Context, list[Any]], _Answers]
 )
-Subscribe: TypeAlias = Callable[[FrameType, Callable[..., Any]], Subscription[Any]]
+type Subscribe = Callable[[FrameType, Callable[..., Any]], Subscription[Any]]
 
 
 class Subscriber:
@@ -37,7 +35,7 @@ class Subscriber:
     def __init__(self, subscribe: Subscribe) -> None:
         self._subscribe = subscribe
 
-    def __call__(self, handler: Handler, /) -> Subscription[Handler]:
+    def __call__[H: _OfOneRow](self, handler: H, /) -> Subscription[H]:
         """Subscribe `handler`."""
         return self._subscribe(caller_frame(), handler)
 
@@ -48,6 +46,6 @@ class BatchSubscriber:
     def __init__(self, subscribe: Subscribe) -> None:
         self._subscribe = subscribe
 
-    def __call__(self, handler: BatchHandler, /) -> Subscription[BatchHandler]:
+    def __call__[H: _OfManyRows](self, handler: H, /) -> Subscription[H]:
         """Subscribe `handler`."""
         return self._subscribe(caller_frame(), handler)

@@ -18,7 +18,7 @@ from rowlock.store.connections.database import Database
 from rowlock.store.joined_transaction import JOINED, WHOLE
 from rowlock.store.sql_context import SqlContext
 
-FindHeld = Callable[[Connection, SqlContext, Sequence[Settlement]], set[Any]]
+type FindHeld = Callable[[Connection, SqlContext, Sequence[Settlement]], set[Any]]
 """A function that returns the ids of the rows that are open, and that these attempts still hold."""
 
 

@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from itertools import chain, islice
 from pathlib import PurePath
 from types import FunctionType, MethodType
-from typing import Any, NamedTuple, TypeAlias, cast
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 import msgspec
@@ -21,7 +21,7 @@ from sqlalchemy import Row, RowMapping
 from rowlock.features.steps.attempt.variables import variables_of
 from rowlock.model.jobs.job import Call
 
-Digests: TypeAlias = dict[str, str]
+Digests = dict[str, str]
 """The digests of a call's plain values by their place, such as "0" or "order.id". Each begins with its sort."""
 ID = "i"
 """The sort of an integer or a UUID."""

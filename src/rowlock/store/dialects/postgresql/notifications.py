@@ -8,7 +8,7 @@ from rowlock.store.dialects.base import digest
 from rowlock.store.dialects.context import DialectContext
 from rowlock.store.types.notifications import Notification
 
-Channels = Mapping[str, str | None]
+type Channels = Mapping[str, str | None]
 """A map from notification channel to schema name."""
 
 

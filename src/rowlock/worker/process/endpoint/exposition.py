@@ -1,7 +1,7 @@
 """The Prometheus text format, and aggregation across processes."""
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from rowlock.worker.monitoring.metrics import Metric, Sample
 
@@ -17,7 +17,7 @@ class MetricFamily(NamedTuple):
     values: dict[str, float]
 
 
-Families: TypeAlias = dict[str, MetricFamily]
+Families = dict[str, MetricFamily]
 
 
 def families(metrics: Iterable[Metric]) -> Families:
