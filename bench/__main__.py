@@ -21,6 +21,8 @@ from bench.places import Place, persistent_place, place
 from bench.results import Results, read
 from bench.snapshot import report as snapshot_report
 from bench.snapshot import runs as snapshot
+lazy from bench.features import runs
+lazy from bench.overload.cells import LIBRARIES, Cell, measure
 
 KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
 WITH_OWN_SERVERS = ("features", "overload")
@@ -159,15 +161,11 @@ def _everyday(kinds: list[str], options: argparse.Namespace, results: Results) -
 
 
 def _features(options: argparse.Namespace, results: Results) -> bool:
-    from bench.features import runs  # it needs tests/ on the path
-
     return runs.measure(options.database or list(KINDS), options, results)
 
 
 def _overload(options: argparse.Namespace, results: Results) -> bool:
     """Return whether no aim was missed. Procrastinate's figures may come from an earlier run in the same file."""
-    from bench.overload.cells import LIBRARIES, Cell, measure  # it needs tests/ on the path
-
     contenders = _contenders(["postgresql"], [name for name in options.library or LIBRARIES if name in LIBRARIES])
     cells = {
         Cell(library, workers, rate): {"library": library, "workers": workers, "rate": rate, "quick": options.quick}

@@ -7,6 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import sqlalchemy as sa
+lazy import psycopg
 
 from bench.places import Place
 from rowlock import App
@@ -17,8 +18,6 @@ TRANSACTIONS = ("own", "caller's")
 
 def measure(place: Place, transaction: str, singles: int, rounds: int) -> tuple[float, float]:
     """Enqueues a second of all processes together, without and with notifications. Medians of rounds in turn."""
-    import psycopg
-
     app = App(place.url)
     app.migrate()
     app.close()

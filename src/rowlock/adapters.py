@@ -39,6 +39,7 @@ from rowlock.worker.host import (
     since_outage_s,
 )
 from rowlock.worker.runtime.event_loop import new_event_loop
+lazy from rowlock.worker.process import serve
 
 __all__ = [
     "NOTES_QUEUE",
@@ -182,8 +183,6 @@ def run_worker(app: App, host: Host) -> None:
     Raises:
         StartRefused: The declarations, the settings or the database don't allow a start.
     """
-    from rowlock.worker.process import serve
-
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         default_executor.install(runner.get_loop())
         runner.run(serve.hosted(app, host))

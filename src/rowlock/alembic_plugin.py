@@ -11,6 +11,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
+lazy from rowlock.store import schema
+
 
 class _Plugin(ModuleType):
     """A module that is also a collection of itself. Alembic 1.18.0 to 1.20.0 iterate over an entry point."""
@@ -43,8 +45,6 @@ def _add_comparator(comparators: Any) -> None:
 
 def _hide_tables(context: Any, *_operations_and_schemas: object) -> None:
     """Add filters like those of `include_name` and `include_object`. The application's own filters still apply."""
-    from rowlock.store import schema
-
     # The prefix also covers the tables of a newer Rowlock. An application's own `rowlock_notes` has a model.
     application_tables = {table.name for table in context.sorted_tables} - schema.metadata.tables.keys()
 

@@ -1,13 +1,10 @@
 """A job that continues as new, and a sender whose signals race with its continuations and with its end."""
 
 import time
-from typing import TYPE_CHECKING
 
 from rowlock import Context, Signal
 from rowlock.errors import NotFound, SignalTimeout
-
-if TYPE_CHECKING:
-    from chaos.producer import Producer
+lazy from chaos.producer import Producer
 
 say = Signal[str]("say")
 

@@ -27,6 +27,7 @@ from chaos.effects import EffectsLog
 from chaos.tables import Effect, effects
 from rowlock import BatchEnded, Context, Dead, Retry, Snooze
 from rowlock.errors import Stopped
+lazy from chaos.workload import from_environment
 
 Script = tuple[str, ...]
 _OUTCOMES = {Retry: "retry", Snooze: "snooze", Dead: "dead", asyncio.CancelledError: "stopped", Stopped: "snooze"}
@@ -134,8 +135,6 @@ async def awrite(ctx: Context, item: str, seconds: float = 0, script: Script = (
 
 
 def add_child(ctx: Context, item: str, child: str, script: Script = ()) -> None:
-    from chaos.workload import from_environment  # it imports this module
-
     with execution(ctx, item) as id:
         from_environment().declared_jobs["result.async"].using(batch=ctx.batch).enqueue(child, seconds=0.5)
         ctx.connection.execute(effects.insert(), {"execution": id, "item": item})

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import sqlalchemy as sa
 
@@ -35,9 +35,8 @@ from chaos.rules.sagas import SAGA_DEADLINE
 from chaos.snapshot import seconds
 from rowlock import App, Call, Context, Dead, RowlockError, Signal
 from support.stops import is_asked_to_stop
-
-if TYPE_CHECKING:
-    from chaos.producer import Producer
+lazy from chaos.producer import Producer
+lazy from chaos.workload import from_environment
 
 PLANS: dict[str, Script] = {
     "complete": ("do a", "continue", "children b short", "do c"),
@@ -140,8 +139,6 @@ class _Attempt:
 
     def walk(self, plan: str, script: Script, start: int, step: Callable[..., Any]) -> Iterator[tuple[Any, ...]]:
         """Yield the name and the arguments of each call of a sync method of `Context` that the script asks for."""
-        from chaos.workload import from_environment  # it imports this module
-
         app, item = from_environment(), self.item
         code = f"{Config.current().release}{' edited' * (self.has('edited') and not self.has('fixed'))}"
         self.note("attempt", code=code)

@@ -17,6 +17,7 @@ from chaos import tables
 from chaos.config import HOUR, HUNG, LEASE, PROMPT, WEEK, Config
 from rowlock import App, Backoff, BatchEnded, Context, Dead, Drop, Lease, Published, QueueTable, Retry, Signal, Snooze
 from rowlock.errors import JobFailed, SafeError, SignalTimeout, StepFailed
+lazy from chaos.workload import from_environment
 
 SECRET = "hunter2"
 PRIORITY = 7
@@ -37,8 +38,6 @@ class Values:
 
 
 def _app() -> App:
-    from chaos.workload import from_environment  # it imports this module
-
     return from_environment()
 
 

@@ -14,13 +14,12 @@ from chaos.handlers import log
 from chaos.tables import effects
 from rowlock import Context, Signal
 from rowlock.errors import NotFound
+lazy from chaos.workload import from_environment
 
 approval = Signal[str]("approval")
 
 
 def _job(name: str) -> Any:
-    from chaos.workload import from_environment  # it imports this module
-
     return from_environment().declared_jobs[f"steps.{name}"]
 
 

@@ -16,7 +16,7 @@ from support.databases import Database
 from support.kill import Worker, only_in_workers
 from support.stops import is_asked_to_stop
 from support.story import Table, complaints, mostly_slow
-from support.waiting import Signal, wait_until
+from support.waiting import Signal, wait_until, wait_until_async
 
 HANDLED = (signal.SIGTERM, signal.SIGINT)
 
@@ -61,8 +61,6 @@ async def test_an_embedded_worker_takes_no_signals_and_stops_when_asked(app_fact
 
 
 async def _until(fact) -> None:
-    from support.waiting import wait_until_async
-
     await wait_until_async(fact)
 
 

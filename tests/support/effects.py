@@ -13,6 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+lazy import sqlalchemy as sa
+
 FILE = "ROWLOCK_TEST_EFFECTS"
 _PAUSE = 0.01
 
@@ -87,6 +89,4 @@ def release(point: str) -> None:
 def listen(name: str, listener: Callable[..., object]) -> None:
     """Listen on every engine in a worker process. Do nothing in the test process."""
     if sys.argv[1:2] == ["run"]:
-        import sqlalchemy as sa
-
         sa.event.listen(sa.Engine, name, listener)

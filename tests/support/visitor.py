@@ -6,13 +6,13 @@ from typing import Any
 
 from starlette.testclient import TestClient
 
+from rowlock import Access
+
 ADA, EVE = "ada", "eve"
 
 
 def by_name(request: Any) -> Any:
     """Authorize by the name in the request: Ada has full access, Eve may read, others are denied."""
-    from rowlock import Access
-
     return {ADA: Access(ADA, act=True, payloads=True), EVE: Access(EVE)}.get(request.headers.get("x-user"))
 
 

@@ -248,7 +248,7 @@ def features(folder: Path, *arguments: str, timeout: float = 280) -> subprocess.
 @pytest.mark.rest
 def test_a_feature_is_compared_with_another_checkout(tmp_path: Path) -> None:
     other = shutil.copytree(ROOT / "src/rowlock", tmp_path / "other/src/rowlock")
-    with (other / "public.py").open("a") as file:
+    with (other / "model/jobs/job.py").open("a") as file:
         file.write("_once = Job.enqueue\nJob.enqueue = lambda job, n: [_once(job, n), _once(job, n)]\n")
     done = features(tmp_path, "--database=sqlite", "--row=enqueue.single", f"--against={tmp_path / 'other'}")
     assert done.returncode == 0, done.stderr

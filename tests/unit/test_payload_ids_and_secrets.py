@@ -12,7 +12,9 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
 from rowlock.errors import DeclarationError
+from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.codec import wire_type
+from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.model_id import Id, Secret
 
 
@@ -68,9 +70,6 @@ class Titled:
 
 
 def id_schema(annotation: Any) -> Any:
-    from rowlock.model.payload.annotations import FieldPath
-    from rowlock.model.payload.compiler import Compiler
-
     record = make_dataclass("Holder", [("x", annotation)])
     schema: Any = Compiler(None).shape(record, FieldPath("job t", "Holder")).schema(())
     return schema[1]["x"]

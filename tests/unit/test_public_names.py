@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import rowlock
-from rowlock import App, Context, JobGroup, adapters, otel, public, sentry, testing, types
+from rowlock import App, Context, JobGroup, adapters, otel, sentry, testing, types
 from rowlock.celery.internals import INTERNALS
 from rowlock.flask import Rowlock
 from rowlock.model.attempts.context import ProcessContext
@@ -165,8 +165,9 @@ def test_every_public_function_names_each_parameter() -> None:
 
 
 def test_every_public_name_is_there_and_is_what_a_type_checker_sees() -> None:
-    tree = ast.parse(Path(public.__file__).read_text(encoding="utf-8"))
-    typed = {name.asname for node in tree.body if isinstance(node, ast.ImportFrom) for name in node.names}
+    tree = ast.parse(Path(rowlock.__file__).read_text(encoding="utf-8"))
+    typed = {name.name for node in tree.body if isinstance(node, ast.ImportFrom) for name in node.names}
+    typed -= {"errors", "types"}
     assert len(typed) <= 40
     assert set(rowlock.__all__) == typed
     for name in rowlock.__all__:

@@ -1,5 +1,7 @@
 """Valid declarations of a schedule (T1, T3, T6, J1, J5), and what a scheduler pass plans (T5, T6)."""
 
+import random
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -84,8 +86,6 @@ def test_a_wrong_type_is_refused(options: dict[str, Any]) -> None:
 
 def test_a_job_with_an_input_has_no_schedule() -> None:
     # contract: T3
-    from dataclasses import dataclass
-
     @dataclass
     class Input:
         n: int
@@ -127,8 +127,6 @@ def test_nothing_is_planned_while_nothing_is_due(catch_up: str) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
     # contract: T5, T6: whatever the text, the gap and the look-back
-    import random
-
     rng = random.Random(seed)
     for _ in range(60):
         cron = rng.choice(["* * * * *", "*/7 * * * *", "5 */3 * * *", "0 4 * * *", "1-59/2 9-17 * * 1-5"])
@@ -150,8 +148,6 @@ def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
 
 def test_count_is_the_number_of_minutes() -> None:
     # contract: T6
-    import random
-
     rng = random.Random(7)
     for cron in map(Cron, ["* * * * *", "*/7 3-5 * * *", "0 0 29 2 *", "30 12 1 * 1"]):
         for _ in range(20):

@@ -8,6 +8,7 @@ from types import ModuleType
 
 from bench.features.harness import TIMEOUT_S, Run, row
 from rowlock import State
+lazy from bench.features.programs import celery_tasks
 
 
 @row(20)
@@ -50,8 +51,6 @@ def revoke(run: Run) -> None:
 
 def _start_worker(run: Run) -> ModuleType:
     """Start a worker, wait until it runs tasks, and return the program."""
-    from bench.features.programs import celery_tasks
-
     celery_tasks.app.migrate()
     command = [sys.executable, "-m", "celery", "-A", f"{celery_tasks.__name__}:celery", "worker", "--concurrency=4"]
     worker = run.enter_context(subprocess.Popen(command))

@@ -3,14 +3,10 @@
 `adapter.py` explains the design.
 """
 
-from typing import TYPE_CHECKING
+lazy from celery import Celery
 
 from rowlock.celery.adapter import Adapter
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from rowlock import App
+lazy from rowlock import App
 
 __all__ = ["attach"]
 

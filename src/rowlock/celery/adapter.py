@@ -20,6 +20,8 @@ from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from celery import Celery, _state, signals
+lazy import django
+lazy from django.apps import apps
 
 import rowlock
 import rowlock.django
@@ -187,8 +189,5 @@ def _import_tasks(celery: Any) -> None:
 
 def _set_up_django() -> None:
     """Load Django's applications if nobody has begun to, as in Celery's command line."""
-    import django
-    from django.apps import apps
-
     if not apps.loading:
         django.setup()

@@ -91,7 +91,7 @@ def _poll_chords(backend: Any) -> None:
     Its counter drops twice for a task that runs again after a crash, and the chord then never finishes. Chords that
     began with a counter, before the move to Rowlock, keep it.
     """
-    from django_celery_results.models import ChordCounter
+    from django_celery_results.models import ChordCounter  # noqa: PLC0415 - fails unless its app is installed
 
     counter: Any = ChordCounter
     count = backend.on_chord_part_return

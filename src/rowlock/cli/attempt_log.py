@@ -3,14 +3,10 @@
 import asyncio
 from collections import Counter
 from time import monotonic
-from typing import TYPE_CHECKING
 
 from rowlock.model.messages.log import log
 from rowlock.model.messages.log_labels import job_fields, job_label, record_noun
-
-if TYPE_CHECKING:
-    from rowlock.worker.monitoring.events import Event
-
+lazy from rowlock.worker.monitoring.events import Event
 
 MAX_LINES_PER_S = 50
 """The maximum number of attempt log lines per second."""

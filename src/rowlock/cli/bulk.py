@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -20,11 +20,16 @@ from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
 from rowlock.model.admin.filter_words import AGES, filter_in_words
 from rowlock.model.helpers.introspection import evaluate_signature
 from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
-
-if TYPE_CHECKING:
-    from rowlock.admin.schemas.scope import Scope
-    from rowlock.store.admin.bulk import BulkResult
-    from rowlock.store.admin.records import Filter, JobRecord
+lazy from rowlock.admin.filters import checked_filter
+lazy from rowlock.admin.schemas.scope import Scope
+lazy from rowlock.admin.schemas.sums import sum_results
+lazy from rowlock.features.debounce.successors import cancel_notice
+lazy from rowlock.features.steps.outstanding_compensations import protected_jobs
+lazy from rowlock.store.admin import half_done
+lazy from rowlock.store.admin.bulk import BulkResult
+lazy from rowlock.store.admin.causes import causes_to_list
+lazy from rowlock.store.admin.records import Filter, JobRecord
+lazy from rowlock.store.sql_context import database_now
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
 Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", description=_IDS_HELP, show_default=False)]
@@ -78,8 +83,6 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
         json: Json = False,
         **filter: Any,
     ) -> None:
-        from rowlock.admin.filters import checked_filter
-
         ids, app = parse_ids_and_app(words, app)
         _check_selection(ids, filter, limit, runnable=runnable)
         with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
@@ -268,8 +271,6 @@ def _change_several(
     json: bool,
 ) -> None:
     """Change several jobs of one schema by their ids, and print the result. Exit with 1 if any is refused."""
-    from rowlock.store.sql_context import database_now
-
     [(name, db)] = scope.databases.items()
     run = partial(method, database=name)
     if yes and not dry_run:
@@ -312,8 +313,6 @@ def _confirm_and_change(
     scope: Scope, run: Callable[..., BulkResult], filter: Filter, limit: int | None, verb: str, participle: str
 ) -> dict[str, BulkResult]:
     """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
-    from rowlock.store.sql_context import database_now
-
     times = scope.read(database_now)
     plans = _change_each_schema(scope, partial(run, dry_run=True), limit, None)
     counts = {name: each.count for name, each in plans.items() if each.count}
@@ -337,16 +336,11 @@ def _confirm_and_change(
 
 def _confirm_half_done(dry_run: Callable[[], BulkResult], verb: str, *, yes: bool) -> None:
     """Ask a person before a job that may be half done is replayed by its id. A script reads it in the result."""
-    from rowlock.store.admin import half_done
-
     if verb == "replay" and not yes and sys.stdin.isatty() and (count := dry_run().half_done):
         output.confirm(f"{half_done.warning(count)} Replay anyway?")
 
 
 def _note_plan(plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
-    from rowlock.admin.schemas.sums import sum_results
-    from rowlock.store.admin import half_done
-
     plan = sum_results(plans)
     note_causes(plan.causes, by_ids=by_ids)
     if plan.half_done:
@@ -363,15 +357,11 @@ def _note_ages(filter: Mapping[str, Any], *, yes: bool, dry_run: bool) -> None:
 
 
 def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]], filter: Filter) -> None:
-    from rowlock.features.debounce.successors import cancel_notice
-
     if notice := cancel_notice({scope.databases[name]: schema_ids for name, schema_ids in ids.items()}, filter):
         output.note(notice)
 
 
 def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
-    from rowlock.features.steps.outstanding_compensations import protected_jobs
-
     def count_skipped(name: str) -> int:
         ids = scope.databases[name].run(protected_jobs)
         forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
@@ -407,9 +397,6 @@ def _print_result(
     by_ids: bool,
     skipped_ids: Sequence[int] = (),
 ) -> None:
-    from rowlock.admin.schemas.sums import sum_results
-    from rowlock.store.admin.causes import causes_to_list
-
     result = sum_results(results)
     counts = {name: each.count for name, each in results.items() if each.count}
     if scope.has_several:

@@ -2,13 +2,10 @@
 
 import shlex
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from rowlock.cli import output
 from rowlock.cli.options import option_name
-
-if TYPE_CHECKING:
-    from rowlock.store.admin.causes import Cause
+lazy from rowlock.store.admin.causes import Cause, causes_to_list
 
 
 def note_causes(causes: Sequence[Cause], *, by_ids: bool) -> None:
@@ -16,8 +13,6 @@ def note_causes(causes: Sequence[Cause], *, by_ids: bool) -> None:
 
     A command that selects its jobs `by_ids` takes no filters, so its list has no options.
     """
-    from rowlock.store.admin.causes import causes_to_list
-
     listed, others = causes_to_list(causes)
     if not listed:
         return

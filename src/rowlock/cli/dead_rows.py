@@ -5,7 +5,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -16,9 +16,7 @@ from rowlock.cli.jobs import After, Limit
 from rowlock.cli.lookup import load_app
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.helpers.validation import MAX_ID, pluralize
-
-if TYPE_CHECKING:
-    from rowlock.store.admin.dead_rows import RowsResult
+lazy from rowlock.store.admin.dead_rows import RowsResult, id_text, skip_notices, sum_row_results
 
 Name = Annotated[
     str,
@@ -56,8 +54,6 @@ def dead(
       rowlock queues dead letter newsroom.main:app
       rowlock queues dead print_order/poster --payload --json
     """
-    from rowlock.store.admin.dead_rows import id_text
-
     with closing(load_app(app)) as loaded_app:
         page = loaded_app.queues.dead_rows(name, limit=limit, after=after, payloads=payload, database=database)
     cursor = None if page.next is None else id_text(page.next)
@@ -140,8 +136,6 @@ purge = _build_command(
 
 def _confirm_and_change(run: Callable[..., RowsResult], plan: RowsResult, verb: str, participle: str) -> RowsResult:
     """Ask, and then change only the confirmed ids, because more rows may be dead by now."""
-    from rowlock.store.admin.dead_rows import sum_row_results
-
     if not plan:
         return plan
     rows = pluralize(plan.count, "dead row")
@@ -153,8 +147,6 @@ def _confirm_and_change(run: Callable[..., RowsResult], plan: RowsResult, verb: 
 
 
 def _print_result(result: RowsResult, participle: str, *, dry_run: bool, json: bool) -> None:
-    from rowlock.store.admin.dead_rows import id_text, skip_notices
-
     summary = f"{pluralize(result.count, 'row')} {'would be ' if dry_run else ''}{participle}."
     names = ("count", "conflicts", "held", "referenced", "not_dead", "repeated")
     counts = {name: getattr(result, name) for name in names}

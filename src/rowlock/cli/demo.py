@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from rowlock.cli.error_exit import CommandError, exit_on_error
+lazy from rowlock.demo import show, show_dashboard
 
 Input = Annotated[
     list[Path] | None,
@@ -48,8 +49,6 @@ def demo(input: Input = None, output: Output = None, web: Web = False) -> None:
       rowlock demo --web
       rowlock demo --input docs --output demo-out
     """
-    from rowlock.demo import show, show_dashboard
-
     signal.signal(signal.SIGTERM, _exit_on_sigterm)
     if web and input:
         raise CommandError("--web and --input can't be combined. Leave out --input.")

@@ -9,6 +9,7 @@ import typer
 from rowlock.cli import output
 from rowlock.errors import RowlockError
 from rowlock.model.messages.masking import mask_urls
+lazy from rowlock.worker.monitoring.error_log import describe_error
 
 
 class CommandError(RowlockError):
@@ -47,8 +48,6 @@ def exit_on_error[**P, T](command: Callable[P, T]) -> Callable[P, T]:
 
 def print_error(error: Exception) -> None:
     """Print an error. Only Rowlock's own messages are shown, because others may contain secrets."""
-    from rowlock.worker.monitoring.error_log import describe_error
-
     if _Debug.is_on:
         for part in traceback.format_exception(error):
             output.notes(mask_urls(part.rstrip()))

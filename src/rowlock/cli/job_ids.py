@@ -3,19 +3,17 @@
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from datetime import datetime
 
 from rowlock.cli import output
 from rowlock.cli.error_exit import CommandError, print_error
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.model.helpers.validation import parsed_job_id, short_repr
-
-if TYPE_CHECKING:
-    from datetime import datetime
-
-    from rowlock.model.attempts.settlement import State
-    from rowlock.store.admin.bulk import BulkResult
-    from rowlock.store.connections.database import Database
+lazy from rowlock.admin.schemas.sums import sum_results
+lazy from rowlock.model.attempts.settlement import State
+lazy from rowlock.store.admin import records
+lazy from rowlock.store.admin.bulk import BulkResult
+lazy from rowlock.store.connections.database import Database
 
 
 def parse_ids_and_app(first: Sequence[str] | None, last: str | None) -> tuple[list[int], str | None]:
@@ -41,9 +39,6 @@ def change_each(change: Callable[[int], BulkResult | State], ids: Sequence[int])
 
     A change with `ids=` would skip jobs without a reason, also some that it changes by `id`, such as a dead saga.
     """
-    from rowlock.admin.schemas.sums import sum_results
-    from rowlock.store.admin.bulk import BulkResult
-
     results: dict[int, BulkResult] = {}
     for id in ids:
         try:
@@ -63,7 +58,6 @@ def unless_ended_since(
     db: Database, previewed_at: datetime, change: Callable[[int], BulkResult | State]
 ) -> Callable[[int], BulkResult | State]:
     """Return a change that refuses a job that has ended after the preview, which hasn't shown how it ended."""
-    from rowlock.store.admin import records
 
     def checked_change(id: int) -> BulkResult | State:
         job = db.run(records.get, id)

@@ -1,7 +1,7 @@
 """`rowlock limits`: list, set, reset."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -9,9 +9,9 @@ from rowlock.cli import output
 from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change, print_schema_table
-
-if TYPE_CHECKING:
-    from rowlock.store.admin.limits import LimitInfo
+lazy from rowlock.admin.schemas.scope import format_names
+lazy from rowlock.admin.schemas.sums import sum_limits
+lazy from rowlock.store.admin.limits import LimitInfo, declared_in_words
 
 Name = Annotated[str, typer.Argument(metavar="NAME", description="The limit's name.", show_default=False)]
 Concurrency = Annotated[
@@ -41,9 +41,6 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock limits list newsroom.main:app
       rowlock limits list --json
     """
-    from rowlock.admin.schemas.scope import format_names
-    from rowlock.admin.schemas.sums import sum_limits
-
     with app_and_scope(app, database) as (loaded_app, scope):
         limits = sum_limits(scope.each(lambda name: loaded_app.limits.list(database=name)))
         if json:
@@ -116,8 +113,6 @@ def reset(
 
 
 def _limit_row(limit: LimitInfo) -> tuple[str, ...]:
-    from rowlock.store.admin.limits import declared_in_words
-
     return (
         limit.name,
         "" if limit.concurrency is None else str(limit.concurrency),

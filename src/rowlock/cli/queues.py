@@ -1,7 +1,7 @@
 """`rowlock queues …`."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -10,9 +10,9 @@ from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import count_as_json
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change
-
-if TYPE_CHECKING:
-    from rowlock.admin.queues import QueueInfo
+lazy from rowlock.admin.queues import QueueInfo
+lazy from rowlock.admin.schemas.scope import format_names
+lazy from rowlock.admin.schemas.sums import sum_queues
 
 Name = Annotated[str, typer.Argument(metavar="QUEUE", description="The queue's name.", show_default=False)]
 
@@ -29,9 +29,6 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock queues list newsroom.main:app
       rowlock queues list --json
     """
-    from rowlock.admin.schemas.scope import format_names
-    from rowlock.admin.schemas.sums import sum_queues
-
     with app_and_scope(app, database) as (loaded_app, scope):
         queues = sum_queues(scope.each(lambda name: loaded_app.queues.list(database=name)))
         if json:

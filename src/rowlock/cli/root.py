@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import Annotated, Any
+lazy from importlib.metadata import version
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -149,8 +150,6 @@ root.add_typer(_limits, name="limits")
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        from importlib.metadata import version
-
         output.line(f"rowlock {version('rowlock')}")
         raise typer.Exit
 

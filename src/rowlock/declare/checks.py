@@ -17,6 +17,7 @@ from rowlock.worker.feature import features_of
 from rowlock.worker.setup.app_view import AppView
 from rowlock.worker.setup.findings import Finding, handler_problems, not_configured
 from rowlock.worker.setup.lease_length import given_lease, is_strict
+lazy from rowlock.worker.dropped_isolation import declared_refusals
 
 
 def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
@@ -39,8 +40,6 @@ def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = 
 
 def isolation_findings(app: AppView, site: Site) -> list[Finding]:
     """Return the handlers that a worker would refuse for their engine's isolation level. Other workers can start."""
-    from rowlock.worker.dropped_isolation import declared_refusals  # a process that only enqueues doesn't need it
-
     try:
         databases = app.databases.values()
     except RowlockError:  # `startup_findings` reports it

@@ -10,6 +10,8 @@ from pathlib import Path
 
 from rowlock.demo.markdown_reader import DemoError, Story, read_stories
 from rowlock.demo.screen import Screen
+lazy from rowlock.demo import live
+lazy from rowlock.web.serve import require_web_extra
 
 OWN = Path(__file__).parent / "articles"
 """The articles that ship with the package."""
@@ -32,7 +34,7 @@ def show(inputs: Sequence[Path], output: Path | None) -> int:
         for note in notes:
             screen.text(f"         {note}")
         os.environ["ROWLOCK_DEMO_HOME"] = str(home)
-        from rowlock.demo.scenario import Scenario
+        from rowlock.demo.scenario import Scenario  # noqa: PLC0415 - its program reads that variable
 
         passed = Scenario(home, screen).run(read)
         for lock_file in home.glob("newsroom.db-rowlock-worker-*"):  # the demo ends before the next heartbeat
@@ -44,9 +46,6 @@ def show(inputs: Sequence[Path], output: Path | None) -> int:
 
 def show_dashboard(output: Path | None) -> None:
     """Serve the dashboard of a live shop until Ctrl-C. The arguments are those of `show`. Raises StartRefused."""
-    from rowlock.demo import live
-    from rowlock.web.serve import require_web_extra
-
     require_web_extra()
     screen = Screen()
     with _home(output) as home, suppress(KeyboardInterrupt):

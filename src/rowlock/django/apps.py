@@ -7,6 +7,10 @@ from django.core import checks
 from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate
 
+lazy from rowlock.django import real_database, tables
+lazy from rowlock.django.checks import check_configuration, check_deployment
+lazy from rowlock.django.config import routed_alias
+
 
 class RowlockConfig(AppConfig):
     """Rowlock as a Django app."""
@@ -17,10 +21,6 @@ class RowlockConfig(AppConfig):
 
     def ready(self) -> None:
         """Choose the database, and register the checks and the hooks of `migrate` and `flush`."""
-        from rowlock.django import real_database, tables
-        from rowlock.django.checks import check_configuration, check_deployment
-        from rowlock.django.config import routed_alias
-
         real_database.remember_names()
         with suppress(Exception):  # the system checks ask again, and report the error
             routed_alias()

@@ -83,7 +83,7 @@ def routed_alias() -> str:
 
     They are asked once, when Django starts. In a request they might choose its tenant's, which no worker serves.
     """
-    from rowlock.django.models import Job  # needs the loaded apps
+    from rowlock.django.models import Job  # noqa: PLC0415 - fails until the apps are loaded
 
     return router.db_for_write(Job)
 

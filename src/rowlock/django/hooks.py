@@ -1,10 +1,9 @@
 """Functions for integrations, which may be imported before Django's settings are loaded."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from rowlock.app import App
+lazy from rowlock.app import App
+lazy from rowlock.django.config import get_config
 
 _hooks: list[Callable[[App], object]] = []
 _created: list[App] = []
@@ -25,8 +24,6 @@ def configure(hook: Callable[[App], object]) -> None:
 
 def database_alias() -> str:
     """Return the alias in `DATABASES` of the database that has Rowlock's tables. Raises `SettingsError`."""
-    from rowlock.django.config import get_config
-
     return get_config().database_alias()
 
 

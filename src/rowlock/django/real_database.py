@@ -13,6 +13,7 @@ from rowlock.app import App
 from rowlock.django.dialects import vendor_of
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import KitError
+lazy from rowlock.testing import real_jobs
 
 _CLONE_NUMBER = re.compile(r"_\d+(?=(\.\w+)?$)")
 """What `manage.py test --parallel` adds to a database's name, on SQLite before the file's extension."""
@@ -33,8 +34,6 @@ def refuse_if_real(app: App, db: SharedDatabase) -> None:
     """Raise `KitError` if this isn't Django's test database, and its jobs may be real."""
     if _is_test_database(db):
         return
-    from rowlock.testing import real_jobs  # production never needs the test kit
-
     if refusal := db.run(real_jobs.find_refusal, app, _ADVICE):
         raise KitError(refusal)
 

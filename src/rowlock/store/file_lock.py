@@ -6,6 +6,9 @@ The operating system releases it when its process exits or crashes.
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
+lazy import fcntl
+
+lazy from filelock import lock_descriptor
 
 _held: set[FileLock] = set()
 
@@ -13,13 +16,9 @@ _held: set[FileLock] = set()
 def try_lock(descriptor: int) -> bool:
     """Lock an open file until it is closed. Return False if somebody else has the lock. Raises OSError."""
     try:
-        import fcntl
-    except ImportError:  # Windows
-        from filelock import lock_descriptor
-
-        return lock_descriptor(descriptor, blocking=False)
-    try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except ImportError:  # Windows
+        return lock_descriptor(descriptor, blocking=False)
     except BlockingIOError:
         return False
     return True

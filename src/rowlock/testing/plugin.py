@@ -4,6 +4,8 @@ Every run of pytest loads this module, so it imports the rest of Rowlock only wh
 same reason, it must load under any version of pytest and pluggy.
 """
 
+from __future__ import annotations
+
 import importlib
 import os
 import re

@@ -1,5 +1,7 @@
 """The hooks of the pytest plugin that report failures and missing servers. They need pytest 7 and pluggy 1.2."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Generator
 from typing import Any

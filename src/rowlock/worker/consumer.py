@@ -2,19 +2,17 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from rowlock.store.connections.database import Database
 from rowlock.worker.feature import Feature
 from rowlock.worker.setup.app_view import AppView
-
-if TYPE_CHECKING:
-    from rowlock.worker.background_service import Service
-    from rowlock.worker.claim.fetcher import Fetcher
-    from rowlock.worker.claim.handler_connections import HandlerConnections
-    from rowlock.worker.lease_renewer import RenewalService
-    from rowlock.worker.monitoring.outage import ServiceHealth
-    from rowlock.worker.state.resources import WorkerResources
+lazy from rowlock.worker.background_service import Service
+lazy from rowlock.worker.claim.fetcher import Fetcher
+lazy from rowlock.worker.claim.handler_connections import HandlerConnections
+lazy from rowlock.worker.lease_renewer import RenewalService
+lazy from rowlock.worker.monitoring.outage import ServiceHealth
+lazy from rowlock.worker.state.resources import WorkerResources
 
 
 class ConsumerServices(NamedTuple):

@@ -17,6 +17,7 @@ from rowlock.types import Explanation, Reason
 from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
+from support.letters import NO_ARGUMENTS
 
 PAIR = JobVersion("a", FINGERPRINT)
 PROGRAM = {PAIR: KnownJob(("a",), None)}
@@ -191,8 +192,6 @@ def cli(
 def test_the_explain_and_release_commands(
     cli: Callable[..., Result], frozen_table: JobTable
 ) -> None:  # contract: H4, O3
-    from support.letters import NO_ARGUMENTS
-
     row = {"job": "work", "fingerprint": NO_ARGUMENTS, "state": "blocked", "error_category": "unknown_job"}
     first, _ = frozen_table.add(2, **row, finished_at=frozen_table.now())
     [other] = frozen_table.add(**{**row, "job": "telegram"}, finished_at=frozen_table.now())

@@ -6,14 +6,13 @@ a job for it (`announcements.py`). That worker may belong to a program without C
 """
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, override
+from typing import override
 
 from rowlock.model.jobs.enqueue_options import NOTES_QUEUE
 from rowlock.worker.feature import Feature, ServiceContext
-
-if TYPE_CHECKING:
-    from rowlock.worker.background_service import Service
-    from rowlock.worker.state.job_hooks import Query
+lazy from rowlock.features.cancelled_tasks import announcements
+lazy from rowlock.worker.background_service import Service
+lazy from rowlock.worker.state.job_hooks import Query
 
 
 class CancelledTasksFeature(Feature):
@@ -23,8 +22,6 @@ class CancelledTasksFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
-        from rowlock.features.cancelled_tasks import announcements
-
         async def follow_up(query: Query, job_ids: Sequence[int]) -> Collection[int]:
             if await query(context.db.arun_if_due(announcements.enqueue, job_ids)):
                 context.wake([NOTES_QUEUE])

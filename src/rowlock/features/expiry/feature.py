@@ -9,12 +9,11 @@ may have been claimed or been given more time.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, override
+from typing import override
 
 from rowlock.worker.feature import Feature, ServiceContext
-
-if TYPE_CHECKING:
-    from rowlock.worker.background_service import Service
+lazy from rowlock.features.expiry.expirer import Expirer
+lazy from rowlock.worker.background_service import Service
 
 
 class ExpiryFeature(Feature):
@@ -24,6 +23,4 @@ class ExpiryFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
-        from rowlock.features.expiry.expirer import Expirer
-
         return [Expirer(context)]

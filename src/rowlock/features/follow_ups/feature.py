@@ -10,13 +10,12 @@ rows stay for a later poll.
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, override
+from typing import override
 
 from rowlock.store import schema
 from rowlock.worker.feature import Feature, ServiceContext
-
-if TYPE_CHECKING:
-    from rowlock.worker.background_service import Service
+lazy from rowlock.features.follow_ups.dispatcher import FollowUpDispatcher
+lazy from rowlock.worker.background_service import Service
 
 
 class FollowUpsFeature(Feature):
@@ -27,6 +26,4 @@ class FollowUpsFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
-        from rowlock.features.follow_ups.dispatcher import FollowUpDispatcher
-
         return [FollowUpDispatcher(context)]

@@ -9,13 +9,11 @@ import asyncio
 import contextvars
 import weakref
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from rowlock.model.attempts.context import Context
 from rowlock.model.attempts.steps import AttemptSteps, inside_step
-
-if TYPE_CHECKING:
-    from rowlock.store.connections.handler_transaction import HandlerTransaction
+lazy from rowlock.store.connections.handler_transaction import HandlerTransaction
 
 
 class TaskOwner(Protocol):

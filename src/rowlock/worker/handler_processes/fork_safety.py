@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+lazy import fcntl  # Windows doesn't have it
 
 from sqlalchemy import Engine, QueuePool
 
@@ -163,8 +164,6 @@ def _is_own(number: int) -> bool:
 
 def _mode_of(number: int) -> int:
     """Return the flags that say whether a descriptor reads, writes and appends."""
-    import fcntl  # Windows doesn't have it
-
     return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
 
 

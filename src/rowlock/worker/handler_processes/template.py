@@ -26,6 +26,7 @@ from rowlock.errors import StartRefused
 from rowlock.model.messages.log import log
 from rowlock.worker.handler_processes import fork_safety
 from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
+lazy from rowlock.worker.handler_processes import child
 
 REPLY_S = 10.0
 """How long the worker waits for an answer before it gives the template up. A fork takes milliseconds."""
@@ -184,8 +185,6 @@ def _run_in_fork(function: Callable[[], None]) -> int:
 
 def _serve(worker: socket.socket, threads: Sequence[threading.Thread]) -> None:
     """Answer the worker until it is gone. `threads` are those that it had at the fork."""
-    from rowlock.worker.handler_processes import child  # the worker doesn't need it
-
     os.setsid()
     child.ignore_shutdown_signals()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # the program's handler might reap the processes

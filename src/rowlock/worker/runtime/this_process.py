@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+lazy import resource
 
 VARIABLE = "ROWLOCK_PROCESS_ID"
 _is_handler_process = False
@@ -64,8 +65,6 @@ def memory_mb() -> float:
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
     except FileNotFoundError, PermissionError:
-        import resource
-
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak / (2**20 if sys.platform == "darwin" else 2**10)
     except OSError:  # no file descriptor is free at the moment

@@ -2,13 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
-
-if TYPE_CHECKING:
-    from rowlock.store.connections.database import Database
+lazy from rowlock.store.connections.database import Database
 
 RETRY_S = 0.5
 

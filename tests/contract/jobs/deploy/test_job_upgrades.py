@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Enqueued, JobGroup, State
+from rowlock import App, Context, Enqueued, JobGroup, State
 from rowlock.errors import DeclarationError
 from rowlock.store import schema
 from support.signatures import taking
@@ -71,8 +71,6 @@ class Version:
 
         def handler(input: Any, ctx: Any) -> None:
             self.got.append((ctx.id, input))
-
-        from rowlock import Context
 
         handler.__annotations__ |= {"input": input, "ctx": Context, "return": None}
         self.job: Any = self.jobs.job(name=name, max_attempts=3, timeout=5, **options)(handler)

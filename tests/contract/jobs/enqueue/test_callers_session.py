@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, registry
 
 from rowlock import App, JobGroup, RowlockError, State
 from rowlock.errors import ConnectionTypeError, TransactionConflict
@@ -215,7 +215,6 @@ def failed_flush(engine: sa.Engine) -> Session:
     business = sa.Table(
         "business", metadata, sa.Column("n", sa.Integer, primary_key=True), sa.Column("pid", sa.Integer)
     )
-    from sqlalchemy.orm import registry
 
     class Business: ...
 

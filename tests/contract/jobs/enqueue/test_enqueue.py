@@ -17,6 +17,7 @@ import rowlock
 from rowlock import App, Context, JobGroup, State
 from rowlock.errors import ArgumentError, EncodeError, InvalidState, NotMigrated
 from rowlock.store import schema
+from rowlock.store.admin import records
 from rowlock.store.job_sql import LIMITED, READY
 from support.waiting import wait_until
 
@@ -270,8 +271,6 @@ def test_a_payload_up_to_the_bound_is_kept_whole_and_a_larger_one_refused(
 
 def test_special_characters_round_trip(app: App, send: Any) -> None:
     # contract: W3
-    from rowlock.store.admin import records
-
     for text in ["a\x00b", "\u2028", "\U0001f600", "%s %(x)s :name {x} \\", "'\"`", "\r\n\t\x1f", "e\u0301"]:
         for answer in (send.enqueue(Text(text)), *send.enqueue_many([Text(text)] * 2)):
             stored = app.databases["default"].run(records.payload, answer.id)

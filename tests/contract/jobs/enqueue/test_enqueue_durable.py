@@ -11,7 +11,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
+from rowlock.errors import UnsupportedDatabase
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.sql_context import SqlContext
 from support.databases import Database
 
 AppFactory = Callable[..., App]
@@ -71,9 +73,6 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
 
     class Connection:
         cursor = Cursor
-
-    from rowlock.errors import UnsupportedDatabase
-    from rowlock.store.sql_context import SqlContext
 
     with pytest.raises(UnsupportedDatabase, match=r"'/mnt/share/jobs\.db' can't use write-ahead logging .*'delete'"):
         db = SqlContext("default", sa.make_url("sqlite:////mnt/share/jobs.db"), wait_ms=1)

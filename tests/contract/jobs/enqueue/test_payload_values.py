@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from rowlock import App, JobGroup, Retry, SafeError, State
+from rowlock import App, Dead, JobGroup, Retry, SafeError, State
 from rowlock.errors import ArgumentError, DeclarationError, EncodeError
 from rowlock.store import schema
 from rowlock.store.admin import records
@@ -399,8 +399,6 @@ def test_an_error_with_an_unencodable_name_is_settled(engine: sa.Engine, ending:
         if ending == "safe":
             raise SafeError(f"no {name}")
         if ending == "dead":
-            from rowlock import Dead
-
             raise Dead(f"no {name}")
         raise OSError(2, "no such file", name)
 

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import sqlalchemy as sa
 
+from rowlock import Dead, SafeError
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.backoff import Backoff
 from rowlock.model.attempts.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide_settlement
@@ -171,8 +172,6 @@ class Nasty(Exception):
 
 def test_no_error_text_can_fail_a_settlement(frozen_table: JobTable) -> None:
     # contract: S6
-    from rowlock import Dead, SafeError
-
     errors = [Nasty("secret"), SafeError("a\0b\ud800c"), SafeError("é" * 600), Dead("\U0001f600" * 600), Dead("\0")]
     leases = frozen_table.running(len(errors))
     batch = [
