@@ -7,8 +7,8 @@ import pytest
 from rowlock import App
 from rowlock.features.debounce import sql
 from rowlock.features.debounce.merge import Merge
-from rowlock.features.expiry import sql as expiry
 from rowlock.store import schema
+from rowlock.store.jobs import expiry
 from rowlock.store.sql_context import database_now
 from support.plans import measure
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.features.expiry import sql as expiry
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.jobs import expiry
 from rowlock.store.probes import seconds_until_work
 from rowlock.store.types.claims import ClaimTicket
 from rowlock.worker.process.serve import workers

@@ -1,11 +1,7 @@
 """The fixed list of features. The application passes it to the core, which calls their hooks in this order."""
 
 from rowlock.features.batches.feature import BatchesFeature
-from rowlock.features.cancelled_tasks.feature import CancelledTasksFeature
 from rowlock.features.debounce.feature import DebounceFeature
-from rowlock.features.expiry.feature import ExpiryFeature
-from rowlock.features.follow_ups.feature import FollowUpsFeature
-from rowlock.features.order.feature import OrderFeature
 from rowlock.features.progress.feature import ProgressFeature
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.features.results.feature import ResultsFeature
@@ -18,13 +14,9 @@ FEATURES: tuple[StoreFeature, ...] = (
     ResultsFeature(),
     ProgressFeature(),
     SchedulesFeature(),
-    ExpiryFeature(),
-    FollowUpsFeature(),  # so that one round of a drain passes a missed deadline on to children, which may compensate
     StepsFeature(),
     DebounceFeature(),
     BatchesFeature(),
-    OrderFeature(),  # after those that can end a job, so that one round of a drain releases its successor
-    CancelledTasksFeature(),
     RetentionFeature(),
     QueueTablesFeature(),
 )

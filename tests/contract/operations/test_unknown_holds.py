@@ -9,8 +9,8 @@ import pytest
 
 from rowlock import App, State
 from rowlock.errors import InvalidState
-from rowlock.features.expiry.sql import cancel_expired
 from rowlock.features.steps.waking import make_due
+from rowlock.store.jobs.expiry import cancel_expired
 from rowlock.store.jobs.known_jobs import block_unknown
 from rowlock.types import Reason
 from support.jobtable import JobTable

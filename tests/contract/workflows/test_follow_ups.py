@@ -12,10 +12,8 @@ from rowlock.features.batches import finalizer
 from rowlock.features.batches.sql import EndedPage
 from rowlock.features.debounce import sql as debounce
 from rowlock.features.debounce.debouncer import Debouncer
-from rowlock.features.follow_ups import sql
-from rowlock.features.order import sql as order
 from rowlock.features.steps import cancelling, waker, waking
-from rowlock.store.jobs import transitions
+from rowlock.store.jobs import follow_ups, ordering, transitions
 from rowlock.testing import TestApp
 from support.all_or_nothing import refusing
 from support.databases import Database
@@ -30,7 +28,7 @@ FOREVER = "'9000-01-01 00:00:00.000000'"
 @pytest.fixture(autouse=True)
 def endless_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finalizer, "end_batches", lambda *_: EndedPage([], 1))
-    monkeypatch.setattr(order, "release_first_jobs", lambda *_: order.ReleasedPage(set(), order.START))
+    monkeypatch.setattr(ordering, "release_first_jobs", lambda *_: ordering.ReleasedPage(set(), ordering.START))
     monkeypatch.setattr(waking, "find_unread", lambda *_: (False, 1))
     monkeypatch.setattr(waker, "SCAN_EVERY_S", 0)
     monkeypatch.setattr(debounce, "SUCCESSORS_PAGE", 0)
@@ -108,7 +106,7 @@ def test_a_follow_up_outlasts_a_worker_that_fails_half_way(shop: Shop, flow: Any
 def test_a_locked_parent_keeps_its_follow_up_and_holds_up_no_other(
     shop: Shop, flow: Any, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: U11
-    monkeypatch.setattr(sql, "PAGE", 1)
+    monkeypatch.setattr(follow_ups, "PAGE", 1)
     ids = [flow.enqueue(0).id for _ in range(2)]
     shop.t.drain()
     shop.t.jobs.cancel(ids=ids)
@@ -162,7 +160,7 @@ def test_a_cancel_overtakes_the_rest_of_a_bulk_cancel(shop: Shop, flow: Any, mon
             transitions.CANCEL.apply(conn, db, [single])
         return cancel_children(conn, db, parent, after)
 
-    monkeypatch.setattr(sql, "PAGE", 1)
+    monkeypatch.setattr(follow_ups, "PAGE", 1)
     monkeypatch.setattr(cancelling, "cancel_children", with_a_later_cancel)
     shop.t.jobs.cancel(ids=bulk)
     shop.t.drain()

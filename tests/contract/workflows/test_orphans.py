@@ -10,12 +10,12 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Batch, Context, JobGroup
-from rowlock.features.expiry.expirer import Expirer
-from rowlock.features.follow_ups.dispatcher import FollowUpDispatcher
 from rowlock.features.steps import cancelling
 from rowlock.features.steps.compensator import Compensator
 from rowlock.store.admin import orphans
 from rowlock.testing import TestApp
+from rowlock.worker.maintenance.expirer import Expirer
+from rowlock.worker.maintenance.follow_up_dispatcher import FollowUpDispatcher
 from rowlock.worker.maintenance.rescuer import Rescuer
 from support.databases import Database
 from support.shop import Shop, only_logic

@@ -1,17 +1,20 @@
 """Record that a job's end leaves work for a worker, such as cancelling its children or ending its batch.
 
 A worker knows which jobs it has settled. But any process can cancel or purge a job, and can crash right afterwards.
-So the same transaction inserts a row into `rowlock_follow_up`, which `features/follow_ups/` handles and deletes.
+So the same transaction inserts a row into `rowlock_follow_up`, which a worker handles and deletes.
 
 A follow-up only says which job to check. So a needless or repeated one is harmless. Each is a new row, so that a caller
 waits for no other transaction, and no worker deletes one that it hasn't handled.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
+from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.helpers.batched import batched
+from rowlock.store import schema
 from rowlock.store.dialects.base import fetch
 from rowlock.store.sql_context import SqlContext
 from rowlock.store.sql_text import uncached
@@ -32,3 +35,34 @@ def add(conn: Connection, db: SqlContext, job_ids: Collection[int]) -> None:
     for part in batched(sorted(job_ids), db.dialect.max_batch):
         rows = ", ".join(f"({id:d})" for id in part)
         conn.execute(uncached(f"INSERT INTO rowlock_follow_up (job_id) VALUES {rows}"))
+
+
+PAGE = 200
+
+
+class FollowUp(NamedTuple):
+    """A row of `rowlock_follow_up`."""
+
+    id: int
+    job_id: int
+
+
+def any_follow_up(db: SqlContext) -> str:
+    """Return a probe's query that selects the current time if a follow-up exists."""
+    return f"SELECT {db.dialect.scan_now(db)} FROM rowlock_follow_up ORDER BY id LIMIT 1"
+
+
+def next_page(conn: Connection, _db: SqlContext, before: int) -> list[FollowUp]:
+    """Return the newest follow-ups below the id `before`."""
+    statement = f"SELECT id, job_id FROM rowlock_follow_up WHERE id < :before ORDER BY id DESC LIMIT {PAGE}"
+    return [FollowUp(row.id, row.job_id) for row in fetch(conn, text(statement), {"before": before})]
+
+
+def delete(conn: Connection, db: SqlContext, ids: Sequence[int]) -> int:
+    """Delete these follow-ups, except those that another worker is deleting. Return how many."""
+    lock = f"SELECT id FROM rowlock_follow_up WHERE id {db.dialect.in_ids(ids)} {db.dialect.skip_locked()}"
+    with db.transaction(conn):
+        locked = [row.id for row in fetch(conn, uncached(lock))]
+        if locked:
+            db.dialect.delete_by_id(conn, schema.follow_up.name, locked)
+    return len(locked)

@@ -29,7 +29,6 @@ from hypothesis.stateful import (
 
 from rowlock import Backoff, JobGroup
 from rowlock.errors import InvalidState, KeyTaken
-from rowlock.features.expiry.sql import cancel_expired
 from rowlock.features.steps import compensating
 from rowlock.model.attempts.outcomes import Ack, Dead, Drop, Retry, Snooze, Waits
 from rowlock.model.attempts.settlement import (
@@ -58,6 +57,7 @@ from rowlock.store.jobs import transitions
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
+from rowlock.store.jobs.expiry import cancel_expired
 from rowlock.store.jobs.own_cancels import separate_caller
 from rowlock.store.jobs.renew import reclaim_job, renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one

@@ -10,7 +10,7 @@ from rowlock.features.steps.writes import Writes
 from rowlock.model.attempts.outcomes import Retry
 from rowlock.model.attempts.stop import StopReason
 from rowlock.store.connections.operation import RunOn, perform
-from rowlock.store.jobs import deadlines
+from rowlock.store.jobs import expiry
 from rowlock.worker.attempts.running_job import RunningJob
 
 MAX_BEGUN = 20
@@ -93,9 +93,7 @@ class Gate:
         return True
 
     def _leave_if_overdue(self) -> None:
-        is_overdue = perform(
-            lambda conn: deadlines.is_overdue(conn, self._journal.db, self._journal.record.id), RunOn.OWN
-        )
+        is_overdue = perform(lambda conn: expiry.is_overdue(conn, self._journal.db, self._journal.record.id), RunOn.OWN)
         if is_overdue:
             self._exit.leave(run_again())  # no claim takes the job again, and the expirer ends it
 

@@ -1,16 +1,26 @@
-"""The statements that cancel expired jobs, and workflows that have missed their deadline."""
+"""Cancel the jobs that are still pending at their `expires_at`, which is also the deadline of a workflow.
+
+`ctx.cancel_after` stores a deadline there, because a job needs no expiry once it has begun its steps. So no claim takes
+an overdue job, and the expirer finds it. A running job checks its deadline before each step. If that has passed, it
+snoozes, so that the expirer finds it, too.
+
+A bug must not start compensations. So a deadline never ends a job that is dead or blocked, or that waits for such a
+descendant. An operator's replay starts the deadline anew.
+"""
 
 import math
-from datetime import datetime
+from collections.abc import Collection
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.model.helpers.batched import batched
 from rowlock.store.dialects.base import fetch
 from rowlock.store.job_sql import HOLD_IS_KNOWN
-from rowlock.store.jobs import deadlines, transitions
+from rowlock.store.jobs import sagas, transitions
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.sql_text import uncached
 from rowlock.store.types.leases import MovedJob
@@ -63,10 +73,46 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
         rows = fetch(conn, uncached(lock), params)
         expired = [row for row in rows if not row.has_steps]
         transitions.EXPIRE.apply(conn, db, [row.id for row in expired])
-        missed = deadlines.enforce(conn, db, [row for row in rows if row.has_steps], now)
+        missed = _enforce_deadlines(conn, db, [row for row in rows if row.has_steps], now)
     cancelled = _moved(expired, ErrorCategory.EXPIRED) + _moved(missed, ErrorCategory.MISSED_DEADLINE)
     return cancelled, len(ids) - len(rows)
 
 
 def _moved(rows: list[Any], category: ErrorCategory) -> list[MovedJob]:
     return [MovedJob(row.id, row.job, row.queue, row.attempt, State.CANCELLED, category) for row in rows]
+
+
+# --- a workflow's deadline --------------------------------------------------------------------------------------
+
+
+POSTPONEMENT = timedelta(days=1)
+"""When to check a deadline again, if the job waits for a dead or blocked descendant."""
+
+
+def is_overdue(conn: Connection, db: SqlContext, id: int) -> bool:
+    """Return whether a job's deadline has passed, by the database's clock."""
+    statement = f"SELECT 1 FROM rowlock_job WHERE id = :id AND expires_at <= {db.dialect.scan_now(db)}"
+    return bool(fetch(conn, text(statement), {"id": id} | db.now_params()))
+
+
+def _enforce_deadlines(conn: Connection, db: SqlContext, overdue: Collection[Any], now: datetime) -> list[Any]:
+    """Apply the deadlines of these locked, pending jobs. Return the cancelled ones. A saga compensates first."""
+    held_up = sagas.held_up_by_descendant(conn, db, [job.id for job in overdue])
+    transitions.POSTPONE_DEADLINE.apply(conn, db, held_up, expires_at=now + POSTPONEMENT)
+
+    missed = [job for job in overdue if job.id not in held_up]
+    compensating = [job for job in missed if transitions.MISS_SAGA_DEADLINE.allows(job)]
+    cancelled = [job for job in missed if transitions.MISS_DEADLINE.allows(job)]
+    transitions.MISS_SAGA_DEADLINE.apply(conn, db, [job.id for job in compensating])
+    transitions.MISS_DEADLINE.apply(conn, db, [job.id for job in cancelled])
+    return cancelled
+
+
+def reset_deadlines(conn: Connection, db: SqlContext, replayed: Collection[int]) -> None:
+    """Start the deadlines of these jobs anew, and those of their ancestors.
+
+    This waits for a locked ancestor that has a deadline. Skipping it could undo the workflow right after its repair.
+    """
+    for part in batched(sorted(sagas.with_ancestors(conn, db, replayed)), db.dialect.max_batch):
+        timed = f"{db.dialect.select_jobs('id', part, State.PENDING)} AND {transitions.HAS_DEADLINE}"
+        transitions.RESET_DEADLINE.apply(conn, db, [row.id for row in fetch(conn, uncached(timed))])

@@ -1,8 +1,13 @@
-"""The background service that releases ordered jobs whose predecessor has ended without a claim."""
+"""Release the ordered job behind one that has ended without a claim, such as by a cancel.
+
+The claim itself keeps the order, and parks the jobs whose turn hasn't come (`store/jobs/ordering.py`). This service
+ensures that none stays parked forever. The cancel's own transaction can't do that reliably, because a claim may be
+parking the next job at that moment. So the releaser acts on the cancel's follow-up.
+"""
 
 from collections.abc import Collection, Sequence
 
-from rowlock.features.order import sql
+from rowlock.store.jobs import ordering
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
@@ -21,29 +26,29 @@ class Releaser(Service):
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("releaser"))
         self._wake = context.wake
-        self._after: sql.LockName = sql.START
+        self._after: ordering.LockName = ordering.START
 
     async def follow_up(self, query: Query, job_ids: Sequence[int]) -> Collection[int]:
         """Release the next jobs of these jobs' ordered locks."""
-        if queues := await query(self.db.arun_if_due(sql.release_behind, job_ids)):
+        if queues := await query(self.db.arun_if_due(ordering.release_behind, job_ids)):
             self._wake(queues)
         return ()
 
     async def work(self) -> float:
         """Check one page of locks. Return the seconds until the next."""
-        page = await self.query(self.db.arun_if_due(sql.release_first_jobs, self._after))
+        page = await self.query(self.db.arun_if_due(ordering.release_first_jobs, self._after))
         self._after = page.after
         if page.queues:
             self._wake(page.queues)
-        return PASS_PAUSE_S if page.after == sql.START else PAGE_PAUSE_S
+        return PASS_PAUSE_S if page.after == ordering.START else PAGE_PAUSE_S
 
     def probe(self) -> Probe:
         """Return the query for any unfinished ordered job."""
-        return Probe([sql.any_ordered(self.db)])
+        return Probe([ordering.any_ordered(self.db)])
 
     async def catch_up(self) -> None:
         """Check all locks."""
-        self._after = sql.START
+        self._after = ordering.START
         await self.work()
-        while self._after != sql.START:
+        while self._after != ordering.START:
             await self.work()

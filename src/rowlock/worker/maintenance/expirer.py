@@ -1,11 +1,18 @@
-"""The background service that cancels expired jobs."""
+"""Cancel expired jobs, and begin the compensations of a saga that has missed its deadline.
+
+The claim itself skips expired jobs, so none starts late, however far behind this service is. But the claim can't end
+them, because it never reads jobs that are on hold or in a paused queue.
+
+Workers don't coordinate their expirers. Each skips locked rows, and checks a job again under its lock, because the job
+may have been claimed or been given more time.
+"""
 
 from collections import Counter
 
-from rowlock.features.expiry.sql import cancel_expired, next_expiry
 from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
+from rowlock.store.jobs.expiry import cancel_expired, next_expiry
 from rowlock.store.probes import Probe
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext

@@ -1,6 +1,11 @@
-"""Enqueue the jobs that announce a cancel to Celery. `celery/revocations.py` has their handler."""
+"""Enqueue the jobs that announce a cancel to Celery. `celery/revocations.py` has their handler.
 
-from collections.abc import Sequence
+A Celery task's result would stay `PENDING` after a cancel, and its chord would wait forever. Any process can cancel a
+job, but only `celery worker` is sure to reach Celery's results. So the worker that gets the cancel's follow-up enqueues
+a job for it. That worker may belong to a program without Celery, so this isn't in the adapter.
+"""
+
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 
 from sqlalchemy.engine import Connection
@@ -14,6 +19,8 @@ from rowlock.model.payload.signature import read_parameters
 from rowlock.store.admin import records
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import SqlContext, database_now
+from rowlock.worker.feature import ServiceContext
+from rowlock.worker.state.job_hooks import Query
 
 ANNOUNCE_REVOKED = "rowlock.celery.announce_revoked"
 MAX_ATTEMPTS = 5
@@ -28,6 +35,13 @@ def _signature(job: int, signal: str | int = "TERM") -> None:
 
 
 _PARAMETERS = Parameters(read_parameters(_signature, job=ANNOUNCE_REVOKED, names={}), where=ANNOUNCE_REVOKED, names={})
+
+
+async def follow_up(context: ServiceContext, query: Query, job_ids: Sequence[int]) -> Collection[int]:
+    """Announce the cancelled tasks among these jobs. This is a hook of the follow-ups' dispatcher."""
+    if await query(context.db.arun_if_due(enqueue, job_ids)):
+        context.wake([NOTES_QUEUE])
+    return ()
 
 
 def enqueue(conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> bool:

@@ -1,1 +1,0 @@
-"""Cancelled tasks: tell Celery about the tasks whose jobs were cancelled through Rowlock."""
