@@ -7,6 +7,7 @@ parameters a value in `PublicCalls._required`, add what else it needs to `_optio
 import asyncio
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
@@ -189,7 +190,7 @@ class PublicCalls:
                 await ctx.aadd_compensation(NAME, self._job.prepare())
             await _call_by_names(getattr(ctx, name), arguments)
 
-        is_async = getattr(Context, name).__annotations__["return"].startswith("_Async")
+        is_async = _as_written(getattr(Context, name))["return"].startswith("_Async")
         id = (self._async_job if is_async else self._job).enqueue().id
         self._in_handler[id] = in_async_handler if is_async else in_handler
         self._shop.t.drain()
@@ -200,7 +201,7 @@ class PublicCalls:
 
 def _named_parameters(method: Any) -> list[inspect.Parameter]:
     """Return the parameters, without `self`, `*args` and `**kwargs`."""
-    _, *parameters = inspect.signature(method).parameters.values()
+    _, *parameters = inspect.signature(method, annotation_format=Format.STRING).parameters.values()
     return [each for each in parameters if each.kind not in {each.VAR_POSITIONAL, each.VAR_KEYWORD}]
 
 
@@ -208,13 +209,17 @@ def _without_default(method: Any) -> list[str]:
     return [each.name for each in _named_parameters(method) if each.default is each.empty]
 
 
+def _as_written(owner: Any) -> dict[str, str]:
+    return inspect.get_annotations(owner, format=Format.STRING)
+
+
 def _annotations(method: Any) -> dict[str, str]:
     """Return the annotation of each parameter, and of each key of `**options: Unpack[…]`."""
     annotations = {each.name: each.annotation for each in _named_parameters(method)}
-    for annotation in method.__annotations__.values():
+    for annotation in _as_written(method).values():
         if unpacked := re.fullmatch(r"Unpack\[(\w+)\]", annotation):
             options = getattr(types, unpacked[1], None) or method.__globals__[unpacked[1]]
-            annotations |= {name: each.__forward_arg__ for name, each in options.__annotations__.items()}
+            annotations |= _as_written(options)
     return annotations
 
 

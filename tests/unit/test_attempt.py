@@ -13,7 +13,7 @@ import pytest
 from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.attempts.settlement import ErrorCategory, State
 from rowlock.model.attempts.stop import StopReason
-from rowlock.store import lease_clock
+from rowlock.store import clock
 from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts import attempt, stray_tasks
 from rowlock.worker.background_service import NoProgress
@@ -250,7 +250,7 @@ async def test_the_first_check_after_a_freeze_reports_the_lost_lease(
     def works(ctx: Context) -> None:
         ctx.raise_if_lost()
         effects.append("before")
-        monkeypatch.setattr(attempt, "monotonic", lambda: lease_clock.monotonic() + 60)  # as long as the lease
+        monkeypatch.setattr(attempt, "monotonic", lambda: clock.monotonic() + 60)  # as long as the lease
         ctx.raise_if_lost()
         effects.append("after")
 

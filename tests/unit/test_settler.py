@@ -14,8 +14,8 @@ from rowlock import JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State, success_settlement
+from rowlock.store.clock import monotonic
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.lease_clock import monotonic
 from rowlock.store.types.claims import ClaimResult
 from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts.attempt import Attempt

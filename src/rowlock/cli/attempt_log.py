@@ -4,8 +4,7 @@ import asyncio
 from collections import Counter
 from time import monotonic
 
-from rowlock.model.messages.log import log
-from rowlock.model.messages.log_labels import job_fields, job_label, record_noun
+from rowlock.model.messages.log import job_fields, job_label, log, record_noun
 lazy from rowlock.worker.monitoring.events import Event
 
 MAX_LINES_PER_S = 50

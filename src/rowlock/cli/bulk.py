@@ -17,7 +17,7 @@ from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
-from rowlock.model.admin.filter_words import AGES, filter_in_words
+from rowlock.model.admin.job_filter import AGES, filter_in_words
 from rowlock.model.helpers.introspection import evaluate_signature
 from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
 lazy from rowlock.admin.filters import checked_filter

@@ -1,10 +1,20 @@
-"""The clock that statements use: the database's own, or a test's."""
+"""The clocks: the monotonic one for leases and deadlines, and the one that statements use, the database's or a test's.
 
+The test kit tells a test's jobs from real ones by the times that this process can have given to rows. Those are all
+since its start, and those of a clock that was set back.
+"""
+
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 
-from rowlock.store import process_times
+# `time.monotonic` stops during system suspend on Linux and macOS, but the database's clock doesn't.
+_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+
+monotonic = time.monotonic if _ID is None else partial(time.clock_gettime, _ID)
+"""Return monotonic seconds. Don't compare the result with values of another clock."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,8 +30,33 @@ class Clock:
     def host_now(self) -> datetime:
         """Return the current time in UTC, from the test clock if there is one, otherwise from this host."""
         now = self.bound() if self.bound is not None else datetime.now(UTC)
-        process_times.record(now)
+        _record(now)
         return now
 
 
 SYSTEM = Clock()
+
+
+# --- the times that this process can have given to rows ---------------------------------------------------------
+
+
+_STARTED_S = monotonic()
+_STARTED_AT = datetime.now(UTC)
+_earlier_seconds: set[int] = set()
+"""The Unix times before the start that a clock has shown. Whole seconds keep the set small."""
+
+
+def process_age_s() -> float:
+    """Return the seconds since this process imported Rowlock. A frozen clock doesn't change them."""
+    return monotonic() - _STARTED_S
+
+
+def _record(time: datetime) -> None:
+    """Remember a clock's time, if it is before the start."""
+    if time < _STARTED_AT:
+        _earlier_seconds.add(int(time.timestamp()))
+
+
+def was_set_back_to(time: datetime) -> bool:
+    """Return whether a clock of this process was set back to this second."""
+    return int(time.timestamp()) in _earlier_seconds

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
+from typing import NamedTuple, Protocol
 
 from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 
@@ -108,3 +109,31 @@ class NotifyThrottle:
             each.others = self._others
             if queue in allowed:
                 each.sent_at = each.seen_at
+
+
+# --- receiving other processes' notifications -------------------------------------------------------------------
+
+
+class Notification(NamedTuple):
+    """A notification that a queue has a new job."""
+
+    schema: str | None
+    queue: str
+
+
+class Notifications(Protocol):
+    """A connection that receives notifications of other processes' enqueues."""
+
+    socket: int | None
+    """The file descriptor that becomes readable on a notification. If None, call `poll` periodically."""
+
+    def poll(self) -> Collection[Notification] | None:
+        """Return the queues notified since the last call, or None for any queue. This never blocks.
+
+        Raises an exception of the driver if the connection is lost.
+        """
+        ...
+
+    def close(self) -> None:
+        """Close the connection."""
+        ...

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, select
 
-from rowlock.store import process_times, schema
+from rowlock.store import clock, schema
 from rowlock.store.connections.database import Database
 
 JOB_TIMES = (schema.job.c.created_at, schema.debounce.c.created_at, schema.schedule.c.updated_at)
@@ -31,7 +31,7 @@ class Leftovers(NamedTuple):
 
     def include(self, time: datetime) -> bool:
         """Return whether a row with this time is an earlier run's, or has a time that this run's clock was set to."""
-        return time <= self.until or time in self.later_times or process_times.is_recorded(time)
+        return time <= self.until or time in self.later_times or clock.was_set_back_to(time)
 
 
 def read(meta_rows: Mapping[str, str]) -> Leftovers:

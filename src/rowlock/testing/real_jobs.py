@@ -2,7 +2,7 @@
 
 A job is real if it is older than this process, and no earlier test run has left it (`leftovers.py`). Newer jobs come
 from this run, also from its workers and from its tests that don't use the kit. So do jobs with a time to which
-this process has set a clock back (`store/process_times.py`).
+this process has set a clock back (`store/clock.py`).
 
 A database is real, too, if another process's worker serves it. The rows of a queue table have no age, and a test's
 fixtures may have inserted them. So they count as real if a worker served the table before this run.
@@ -17,7 +17,7 @@ from sqlalchemy import Column, Connection, literal_column, null, select
 
 from rowlock.app import App
 from rowlock.model.messages.masking import masked_url
-from rowlock.store import process_times, schema, workers
+from rowlock.store import clock, schema, workers
 from rowlock.store.connections.database import Database
 from rowlock.store.migrations import meta
 from rowlock.store.utc_datetime import Instant
@@ -94,4 +94,4 @@ def _subscription_names(app: App) -> list[str]:
 def _age_of_run_s() -> float:
     """Return the seconds since this process imported Rowlock, or since pytest loaded the plugin if that was earlier."""
     plugin = sys.modules.get("rowlock.testing.plugin")
-    return max(process_times.age_s(), os.times().elapsed - plugin.LOADED_S if plugin else 0)
+    return max(clock.process_age_s(), os.times().elapsed - plugin.LOADED_S if plugin else 0)

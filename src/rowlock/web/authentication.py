@@ -16,7 +16,7 @@ from starlette.requests import Request
 from rowlock.model.admin.access import Access
 from rowlock.model.messages.log import log
 from rowlock.model.settings.url import Password
-from rowlock.store.admin import logins
+from rowlock.store.admin import dashboard_state
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.registry import get_database
 from rowlock.web.throttle import MAX_PER_CLIENT, Throttle, address_limits, client_and_peer
@@ -60,7 +60,7 @@ class PasswordGuard:
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""
         cookie = self._verified_cookie(request, LOGIN_COOKIE)
-        name = cookie and self._db.run(logins.user_name, _digest(cookie))
+        name = cookie and self._db.run(dashboard_state.user_name, _digest(cookie))
         return Access(name, act=True, payloads=True) if name else None
 
     def log_in(self, request: Request, name: str, password: str) -> Mapping[str, str]:
@@ -69,7 +69,10 @@ class PasswordGuard:
         self.log_out(request)
         cookies = {kind: self._sign(kind, secrets.token_urlsafe(32)) for kind in (LOGIN_COOKIE, DEVICE_COOKIE)}
         self._db.run(
-            logins.add, _digest(cookies[LOGIN_COOKIE]), name, timedelta(seconds=COOKIE_MAX_AGE_S[LOGIN_COOKIE])
+            dashboard_state.add_login,
+            _digest(cookies[LOGIN_COOKIE]),
+            name,
+            timedelta(seconds=COOKIE_MAX_AGE_S[LOGIN_COOKIE]),
         )
         log.info("dashboard login of %r from %r (peer %r)", name, *client_and_peer(request))
         return cookies
@@ -88,7 +91,7 @@ class PasswordGuard:
     def log_out(self, request: Request) -> None:
         """End the request's session, if it has one."""
         if access := self(request):
-            self._db.run(logins.delete, _digest(cookie_of(request, LOGIN_COOKIE)))
+            self._db.run(dashboard_state.delete_login, _digest(cookie_of(request, LOGIN_COOKIE)))
             log.info("dashboard logout of %r", access.name)
 
     def _sign(self, kind: str, value: str) -> str:

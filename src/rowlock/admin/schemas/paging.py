@@ -20,7 +20,7 @@ from rowlock.model.helpers.validation import short_repr
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import AuditEntry
 from rowlock.store.admin.records import MAX_ID, JobRecord
-from rowlock.store.connections.telemetry import TELEMETRY
+from rowlock.store.connections.registry import TELEMETRY
 
 _END_OF_LIST = 0
 

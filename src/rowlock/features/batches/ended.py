@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Self, override
 
-from rowlock.model.payload.late_argument import LateArgument
+from rowlock.model.payload.parameters import LateArgument
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from rowlock.features.debounce.merge import Merge
 from rowlock.model.attempts.settlement import State
 from rowlock.model.jobs.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.jobs.job_options import InsertPolicy
-from rowlock.store.jobs.call_order import TICK
+from rowlock.store.jobs.enqueue import TICK
 from rowlock.store.sql_context import SqlContext, database_now
 
 

@@ -11,13 +11,12 @@ from rowlock.features.queue_tables.lock_sessions.waiters import RowWaiters
 from rowlock.features.queue_tables.model.claim_forms import Lease, RowLock
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.lease import LeasedRows
-from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
-from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import LocalKeys, ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
-from rowlock.store.driver.round_trip import Throttling
+from rowlock.store.driver.connection_health import Throttling
 from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types.leases import MovedJob
 from rowlock.worker.attempts.attempt import Attempt

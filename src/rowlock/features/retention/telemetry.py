@@ -9,7 +9,7 @@ from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
 from rowlock.model.helpers.validation import pluralize
 from rowlock.store import schema
 from rowlock.store.connections.database import Database
-from rowlock.store.connections.telemetry import TELEMETRY, telemetry_holder
+from rowlock.store.connections.registry import TELEMETRY, telemetry_holder
 
 
 def leftover_row_warnings(conn: Connection, db: Database, database_names: Iterable[str]) -> list[str]:

@@ -8,11 +8,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from rowlock.errors import ArgumentError
-from rowlock.model.jobs.calls import shared_connection
 from rowlock.model.jobs.enqueue_options import CallOptions, EnqueueRequest
 from rowlock.model.jobs.job import Call, CallBuilder, Job, as_call
 from rowlock.model.jobs.stored_call import StoredCall, StoredOptions, check_stored
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.store.connections.caller import shared_connection
 
 UNSUPPORTED_OPTIONS = ("run_at", "delay", "batch", "debounce", "debounce_max")
 

@@ -22,8 +22,8 @@ from sqlalchemy import Dialect, Engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from rowlock.errors import UnsupportedDatabase
-from rowlock.store.connections.green_threads import patched_by
 from rowlock.store.driver import sockets
+from rowlock.store.event_loop import patched_by
 
 CONNECT_TIMEOUT_S = 20.0
 """The max time that a caller waits for a connection. The application's engine may have no timeout."""

@@ -3,8 +3,8 @@
 from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
+from rowlock.features.batches.operations import purpose_of
 from rowlock.features.batches.problems import batch_problems
-from rowlock.features.batches.wording import purpose_of
 from rowlock.store.sql_context import in_snapshot
 from rowlock.web.page import PageContext
 from rowlock.web.pages.jobs import job_rows

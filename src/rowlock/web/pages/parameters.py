@@ -4,8 +4,7 @@ from typing import cast
 
 from starlette.exceptions import HTTPException
 
-from rowlock.model.admin.filter_words import AGES
-from rowlock.model.admin.job_filter import FILTERS, JobFilter, checked_values
+from rowlock.model.admin.job_filter import AGES, FILTERS, JobFilter, checked_values
 from rowlock.model.helpers.validation import parsed_id
 from rowlock.web.page import PageContext
 

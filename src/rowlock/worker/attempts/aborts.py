@@ -9,11 +9,11 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import dataclass
 
+from rowlock.store.clock import monotonic
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.engines import has_worked_since
 from rowlock.store.connections.handler_transaction import HandlerTransaction
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
-from rowlock.store.lease_clock import monotonic
 from rowlock.store.types.claims import Claimed
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.running_job import StepFlag

@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from rowlock.model.messages.log_labels import job_fields
+from rowlock.model.messages.log import job_fields
 from rowlock.worker.attempts.stray_tasks import current
 
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from rowlock.model.attempts.settlement import Settlement, State, retry_later
-from rowlock.store.lease_clock import monotonic
+from rowlock.store.clock import monotonic
 from rowlock.store.types.leases import SettleResult
 from rowlock.worker.attempts import reports
 from rowlock.worker.attempts.attempt import Attempt, CauseOfDeath

@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections.abc import Mapping
 
-from rowlock.store.lease_clock import monotonic
+from rowlock.store.clock import monotonic
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.deadline import CLOSE_S
 

@@ -2,9 +2,9 @@
 
 from datetime import timedelta
 
+from rowlock.store.clock import monotonic
 from rowlock.store.connections.database import Database
 from rowlock.store.history import Counters, add_counters
-from rowlock.store.lease_clock import monotonic
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.metrics import Series, Tally
 from rowlock.worker.monitoring.outage import ServiceHealth

@@ -5,9 +5,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapp
 from contextlib import asynccontextmanager
 from typing import Any
 
+from rowlock.store.clock import monotonic
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.query_priority import QueryPriority, with_priority
-from rowlock.store.lease_clock import monotonic
 from rowlock.store.migrations import verify_version
 
 MAX_QUERIES = 2

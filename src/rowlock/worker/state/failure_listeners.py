@@ -15,8 +15,7 @@ from time import monotonic
 
 from rowlock.model.helpers.bare_errors import without_tracebacks
 from rowlock.model.helpers.validation import pluralize
-from rowlock.model.messages.log import log
-from rowlock.model.messages.log_labels import job_label
+from rowlock.model.messages.log import job_label, log
 from rowlock.store.connections.registry import current_schema
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.events import Event, Hooks, name_of_hook

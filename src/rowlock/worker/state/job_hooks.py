@@ -10,10 +10,10 @@ from typing import Any, Protocol
 
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.store.attachments import save_if_current
+from rowlock.store.clock import monotonic
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.handler_pool import HandlerPool
 from rowlock.store.feature import Attached
-from rowlock.store.lease_clock import monotonic
 from rowlock.store.types.claims import Claimed
 
 PACE_S = 0.95

@@ -46,11 +46,9 @@ from rowlock.model.jobs.enqueue_options import EnqueueRequest
 from rowlock.store import schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
-from rowlock.store.admin.prioritize import Prioritize
 from rowlock.store.admin.replay import Purge, Replay
-from rowlock.store.admin.run_now import RunNow
 from rowlock.store.admin.runnable import KnownJob, ReplayRunnable
-from rowlock.store.admin.update import Update
+from rowlock.store.admin.update import Prioritize, RunNow, Update
 from rowlock.store.connections import operation
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.jobs import transitions

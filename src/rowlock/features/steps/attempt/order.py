@@ -11,8 +11,7 @@ from rowlock.features.steps.attempt.turns import Turns, current_task
 from rowlock.features.steps.rows import CALLS, WAITS, Begun, Checkpoint, Key, Parallel, StepKind, StepStatus, key_of
 from rowlock.model.attempts.stop import StopLevel, StopReason
 from rowlock.model.messages.error_text import error_class
-from rowlock.model.messages.log import log
-from rowlock.model.messages.log_labels import job_label
+from rowlock.model.messages.log import job_label, log
 from rowlock.worker.attempts.running_job import RunningJob
 
 

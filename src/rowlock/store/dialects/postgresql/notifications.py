@@ -6,7 +6,7 @@ from typing import Any
 
 from rowlock.store.dialects.base import digest
 from rowlock.store.dialects.context import DialectContext
-from rowlock.store.types.notifications import Notification
+from rowlock.store.wakeups import Notification
 
 type Channels = Mapping[str, str | None]
 """A map from notification channel to schema name."""

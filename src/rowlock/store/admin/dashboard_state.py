@@ -1,5 +1,6 @@
-"""The dashboard's login sessions. They are in the database, so a log-out reaches every dashboard process."""
+"""What all processes of the dashboard share through the database: login sessions, and forms that work only once."""
 
+import hashlib
 from datetime import timedelta
 
 from sqlalchemy import Connection, select
@@ -8,7 +9,7 @@ from rowlock.store.schema import login
 from rowlock.store.sql_context import SqlContext, database_now
 
 
-def add(conn: Connection, db: SqlContext, digest: str, name: str, lifetime: timedelta) -> None:
+def add_login(conn: Connection, db: SqlContext, digest: str, name: str, lifetime: timedelta) -> None:
     """Store a new session."""
     conn.execute(login.insert().values(digest=digest, name=name, expires_at=database_now(conn, db) + lifetime))
 
@@ -20,6 +21,12 @@ def user_name(conn: Connection, db: SqlContext, digest: str) -> str | None:
     )
 
 
-def delete(conn: Connection, _db: SqlContext, digest: str) -> None:
+def delete_login(conn: Connection, _db: SqlContext, digest: str) -> None:
     """End a session."""
     conn.execute(login.delete().where(login.c.digest == digest))
+
+
+def use_form(conn: Connection, db: SqlContext, id: str) -> bool:
+    """Mark the form with this id as sent. Return False if it was sent before."""
+    statement = f"INSERT INTO rowlock_form (digest, sent_at) VALUES (:digest, {db.dialect.now(db)})"
+    return db.dialect.insert_new(conn, statement, {"digest": hashlib.sha256(id.encode()).hexdigest()} | db.now_params())
