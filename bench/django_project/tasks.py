@@ -1,9 +1,5 @@
 from django.contrib.contenttypes.models import ContentType
-
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 
 @task

@@ -62,7 +62,7 @@ def test_a_django_task_runs_after_its_parameter_was_renamed(recipe: Recipe, faul
     set_up_django(recipe, "mysite")
     tasks = Path("shop/tasks.py")
     new = tasks.read_text()
-    tasks.write_text("from django_tasks import task\n@task\ndef deactivate(uid): ...")
+    tasks.write_text("from django.tasks import task\n@task\ndef deactivate(uid): ...")
     recipe.script("""
 from django.contrib.auth.models import User
 from shop.tasks import deactivate
@@ -117,7 +117,7 @@ def test_the_tasks_of_django_tasks_db_move_once(recipe: Recipe, tmp_path_factory
     set_up_django(recipe, "mysite")
     tasks = Path("shop/tasks.py")
     new = tasks.read_text()
-    tasks.write_text("from django_tasks import task\n@task\ndef create_team(name): ...")
+    tasks.write_text("from django.tasks import task\n@task\ndef create_team(name): ...")
     Path("use_old_backend").touch()
     recipe.script("""
 from datetime import UTC, datetime

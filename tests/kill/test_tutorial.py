@@ -236,7 +236,7 @@ def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_p
     person.runs(["python", "-m", "django", "startproject", "mysite", "."])
     with (tmp_path / "mysite/settings.py").open("a") as file:
         file.write(f'INSTALLED_APPS += ["rowlock.django", "mysite"]\n{settings.code}')
-    (tmp_path / "mysite/tasks.py").write_text("from django_tasks import task\n@task\ndef greet(): print('hello')\n")
+    (tmp_path / "mysite/tasks.py").write_text("from django.tasks import task\n@task\ndef greet(): print('hello')\n")
     person.runs(["python", "manage.py", "migrate"])
     person.starts("python manage.py rowlock run")
     person.runs(["python", "manage.py", "shell", "-c", "from mysite.tasks import greet; greet.enqueue()"])

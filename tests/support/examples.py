@@ -175,7 +175,7 @@ def _open_dashboard(api: Any) -> None:
 
 
 TASKS = """\
-from {package} import task
+from django.tasks import task
 
 @task
 def welcome(user_id: int) -> None: ...
@@ -187,8 +187,7 @@ def _run_in_django() -> int:
     import django
     from django.conf import settings
 
-    package = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
-    Path("shop_tasks.py").write_text(TASKS.format(package=package), encoding="utf-8")
+    Path("shop_tasks.py").write_text(TASKS, encoding="utf-8")
     sys.path.insert(0, str(Path.cwd()))
     settings.configure(
         SECRET_KEY="examples",

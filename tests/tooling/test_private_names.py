@@ -51,9 +51,9 @@ PRIVATE = {
     "django.db.backends.base.base:BaseDatabaseWrapper": "run_on_commit",
     "django.db.backends.dummy.base:DatabaseOperations": "execute_sql_flush",
     "django.db.transaction:Atomic": "_from_testcase",
+    "django.tasks:TaskResult": "_return_value",
     "django.test.utils": "_TestState",
     "django.test.utils:setup_test_environment": "saved_data",
-    "rowlock.django.compat:TaskResult": "_return_value",  # Django's class, or its backport's
     "uvicorn:Server": "capture_signals",
     "uvicorn.protocols.http.h11_impl:H11Protocol": "cycle loop on_response_complete transport",
     "uvicorn.protocols.http.h11_impl:RequestResponseCycle": "more_body response_started",

@@ -9,10 +9,7 @@ from support.django_site import Site
 pytestmark = pytest.mark.rest
 
 TASKS = """\
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
+from django.tasks import task
 
 @task(priority=1)
 def welcome(user_id): ...
@@ -56,7 +53,7 @@ def club(folder: Path, **modules: str) -> Site:
 def test_wrong_calls_are_reported_in_tasks_and_views(tmp_path: Path) -> None:  # contract: J6
     output = club(tmp_path, tasks=TASKS + WRONG_TASK, views=WRONG_VIEW).manage("rowlock", "check", code=1)
     places = [line.partition(": called ")[0] for line in output.splitlines() if ": called " in line]
-    assert places == ["club/tasks.py:11", "club/views.py:5", "club/views.py:6"]
+    assert places == ["club/tasks.py:8", "club/views.py:5", "club/views.py:6"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Wagtail's own tasks run on Rowlock. `make test SUITE=django` installs Wagtail, and runs this."""
+"""Packages that import the backport `django_tasks` run on Rowlock. `make test SUITE=django` installs Wagtail."""
 
 import subprocess
 import sys
@@ -15,6 +15,33 @@ INSTALLED_APPS += [*WEB_APPS, "django.contrib.postgres", "taggit", "wagtail", "w
 INSTALLED_APPS += ["wagtail.users"]
 WAGTAILSEARCH_BACKENDS = {"default": {"BACKEND": "wagtail.search.backends.database"}}
 """
+BACKPORT_TASKS = """
+from django_tasks import task
+
+@task(queue_name="mail", takes_context=True, max_attempts=2)
+def index(context, word):
+    if context.attempt == 1:
+        raise RuntimeError("try again")
+    return word
+"""
+
+
+@pytest.mark.rest
+def test_a_task_of_the_backport_passes_the_checks_and_runs(tmp_path: Path) -> None:  # contract: G1
+    with Site(tmp_path, "sqlite:///site.db", settings="INSTALLED_APPS += ['django_tasks', 'search']") as site:
+        site.configure("DB['OPTIONS']['transaction_mode'] = 'IMMEDIATE'")
+        (site.folder / "search").mkdir()
+        (site.folder / "search/tasks.py").write_text(BACKPORT_TASKS)
+        site.manage("migrate")
+        assert "no issues" in site.manage("check")
+        site.worker()
+        site.run("""
+            from django_tasks import TaskResultStatus, default_task_backend
+            from search.tasks import index
+            result = default_task_backend.get_result(finished(index.enqueue("rowing")).id)
+            assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, "rowing")
+            assert (result.task.queue_name, result.attempts) == ("mail", 2)
+        """)
 
 
 @pytest.mark.slow

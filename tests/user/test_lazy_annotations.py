@@ -373,11 +373,8 @@ def test_a_task_of_django_needs_no_annotations(run: Run) -> None:  # contract: J
         )
         django.setup()
         django.core.management.call_command("migrate", verbosity=0)
+        from django.tasks import task
         from rowlock.django import app
-        if django.VERSION >= (6, 0):
-            from django.tasks import task
-        else:
-            from django_tasks import task
 
         def old(cents: Decimal) -> Decimal: ...
 

@@ -1,5 +1,5 @@
 from django.core.mail import send_mail
-from django_tasks import task  # from Django 6.0 on: from django.tasks import task
+from django.tasks import task
 
 from orders.models import Invoice
 

@@ -8,7 +8,8 @@ from inspect import Parameter
 from types import NoneType
 from typing import Any, cast
 
-from rowlock.django.compat import normalize_json
+from django.utils.json import normalize_json
+
 from rowlock.errors import EncodeError
 from rowlock.model.helpers.introspection import inspect_signature
 from rowlock.model.payload.parameters import WRAPPER_KWARGS

@@ -12,9 +12,10 @@ from typing import Any
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task
+from django.tasks.exceptions import InvalidTask
 from django.utils.module_loading import module_has_submodule
 
-from rowlock.django.compat import InvalidTask, Task
 from rowlock.django.config import get_config
 from rowlock.model.helpers.lazy_objects import has_type
 from rowlock.model.messages.error_text import is_library

@@ -4,9 +4,10 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+from django.tasks import TaskResultStatus
+from django.tasks.base import TaskError
 from sqlalchemy import Connection
 
-from rowlock.django.compat import TaskError, TaskResultStatus
 from rowlock.django.task_job import CallInfo, TaskJob
 from rowlock.errors import JobFailed, LeaseLost, NotFound, ResultError
 from rowlock.features.results import sql as results

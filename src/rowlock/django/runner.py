@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
+from django.tasks import TaskContext, TaskResultStatus, signals
 
 from rowlock.django import results
-from rowlock.django.compat import TaskContext, TaskResultStatus, signals
 from rowlock.django.config import get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.task_job import CallInfo, TaskJob, django_time

@@ -79,8 +79,8 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
     }
     try:
         body = request.body
-    except ValueError, UnreadablePostError:
-        raise BadRequest("The request is incomplete, or its Content-Length isn't a number.") from None
+    except UnreadablePostError:
+        raise BadRequest("The request is incomplete.") from None
     return async_to_sync(_call)(scope, body)
 
 

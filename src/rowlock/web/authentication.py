@@ -154,7 +154,7 @@ def is_https(request: Request) -> bool:
 def cookie_of(request: Request, name: str) -> str:
     """Return one of the dashboard's cookies, or "". Their values are URL-safe, so they are never in quotes.
 
-    In an older Starlette, `request.cookies` reads only the first of several headers.
+    `request.cookies` would parse and unquote all others, too. A stranger can make that take 20 ms per request.
     """
     header = ";".join(request.headers.getlist("cookie"))
     values = re.findall(f"; *{name}=([^;]*)", f";{header}")

@@ -1,9 +1,6 @@
 """Checks of docs/guides/set-up/django.md. Each runs a test in the page's project."""
 
-from pathlib import Path
 from typing import Any
-
-import django
 
 from support.checks import run_django_tests
 
@@ -58,10 +55,6 @@ class Bulk(TestCase):
 
 
 def the_views_show_and_cancel_only_a_signed_export(page: Any) -> None:
-    if django.VERSION >= (6, 0):  # follow the comment on the import
-        views = Path("shop/views.py")
-        source = views.read_text(encoding="utf-8")
-        views.write_text(source.replace("from django_tasks import", "from django.tasks import"), encoding="utf-8")
     run_django_tests("check_views", VIEWS)
 
 

@@ -135,7 +135,7 @@ def _leaf_fits(old: Any, new: Any) -> bool:
             return set(old[1]) <= set(new[1])
         case "literal", "str" | "int":
             return json_types(old) == json_types(new)
-        # Pydantic 2.10 split these into one class per URL type.
+        # Stored schemas can have these names, which pydantic 2.10 split into one class per URL type.
         case "pydantic", "pydantic" if old[1] in ("Url", "MultiHostUrl"):
             return new[1].endswith(("Url", "Dsn"))
         case _:

@@ -16,7 +16,7 @@ from rowlock.model.payload.tags import has_tags
 
 def is_pydantic_type(cls: type) -> bool:
     """Return whether pydantic knows how to validate and serialize this class."""
-    is_core_url = cls.__module__.startswith("pydantic_core") and cls.__name__.endswith("Url")  # before pydantic 2.10
+    is_core_url = cls.__module__.startswith("pydantic_core") and cls.__name__.endswith("Url")
     return is_core_url or hasattr(cls, "__get_pydantic_core_schema__")
 
 

@@ -378,10 +378,7 @@ async def test_each_write_reports_a_busy_sqlite(app_factory: Callable[..., App],
 @one_writer
 @pytest.mark.rest
 def test_each_write_reports_a_busy_sqlite_under_django(database: Database, tmp_path: Path) -> None:  # contract: E2
-    settings = """
-        import django
-        DB["OPTIONS"] = {"timeout": 0, **({"transaction_mode": "IMMEDIATE"} if django.VERSION >= (5, 1) else {})}
-    """
+    settings = 'DB["OPTIONS"] = {"timeout": 0, "transaction_mode": "IMMEDIATE"}'
     script = """
         import sqlite3
         import pytest

@@ -3,14 +3,10 @@
 from datetime import date, datetime
 
 import sqlalchemy as sa
+from django.tasks import task
 
 from rowlock import Context, Lease, Lifecycle, QueueTable, Signal, Ttl
 from rowlock.django import app
-
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
 
 NUDGE = Signal[int]("nudge")
 metadata = sa.MetaData()

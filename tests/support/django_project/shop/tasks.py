@@ -10,18 +10,13 @@ from pathlib import Path
 
 from asgiref.sync import sync_to_async
 from django.db import IntegrityError, transaction
+from django.tasks import signals, task
 
 import rowlock
 from rowlock import Retry
 from rowlock.django import app
-from rowlock.django.compat import signals
 from shop.models import Note
 from support.waiting import wait_until
-
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
 
 
 @task

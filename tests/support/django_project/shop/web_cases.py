@@ -83,8 +83,7 @@ class Permissions(TestCase):  # contract: G3, G6
         self.grant("view_job")
         assert self.client.get("/ops/jobs/in/%ff/").status_code == 404
         assert self.client.get(self.page, QUERY_STRING="a=\xff").status_code == 400
-        # Django 5.2 raises ValueError for this length, and newer versions read it as 0.
-        assert self.client.get(self.page, CONTENT_LENGTH="x").status_code in (400, 200)
+        assert self.client.get(self.page, CONTENT_LENGTH="x").status_code == 200  # Django reads it as 0
 
     def test_hints_name_manage_py_and_options(self):
         self.grant("view_job")
