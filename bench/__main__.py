@@ -13,7 +13,7 @@ from unittest import mock
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import django_backends, idle_tenants, notify, pages, preload, steps, tenants
+from bench import checkouts, django_backends, idle_tenants, notify, pages, preload, startup, steps, tenants
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS, POOL
 from bench.overload import report as overload
@@ -67,7 +67,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
         "parts", nargs="*", choices=[*parts, *WITH_OWN_SERVERS], help="all but features and overload if none is named"
     )
     parser.add_argument("--row", action="append", help="of the features part: a name, a subject or a pattern with *")
-    parser.add_argument("--against", type=Path, help="another checkout, on which the features part runs in turn")
+    parser.add_argument("--against", type=Path, help="another checkout, on which features and startup run in turn")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
     parser.add_argument("--library", action="append", choices=libraries, help="of everyday, overload and snapshot")
     parser.add_argument(
@@ -86,7 +86,9 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
     parser.add_argument("--database", action="append", choices=KINDS)
     parser.add_argument(
-        "--rounds", type=int, help="of all contenders in turn: 3, or 1 for features alone; medians count"
+        "--rounds",
+        type=int,
+        help="of all contenders in turn: 3, or 1 for features alone, or 5 for startup alone",
     )
     parser.add_argument(
         "--singles",
@@ -107,10 +109,14 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.rounds is not None and options.rounds < 1:
         parser.error("--rounds must be at least 1")
-    if (options.row or options.against) and "features" not in options.parts:
-        parser.error("--row and --against need the part features")
+    if options.row and "features" not in options.parts:
+        parser.error("--row needs the part features")
+    if options.against and not {"features", "startup"} & set(options.parts):
+        parser.error("--against needs the part features or startup")
     if options.parts == ["features"] and not options.against:
         options.rounds = options.rounds or 1
+    if options.parts == ["startup"] and not options.quick:
+        options.rounds = options.rounds or 5
     full, quick = (3, 1_000, 10_000, 1_000_000, 3_000), (1, 100, 2_000, 20_000, 300)
     names = ("rounds", "singles", "many", "history", "jobs")
     for name, number in zip(names, quick if options.quick else full, strict=True):
@@ -327,6 +333,19 @@ def _preload(here: Place, options: argparse.Namespace, results: Results) -> None
             results.add(here.kind, "preload", of, {**row, "runs": runs, "imports": preload.IMPORTS}, text)
 
 
+def _startup(here: Place, options: argparse.Namespace, results: Results) -> None:
+    sources = checkouts.sources(options.against)
+    against = str(sources[1]) if options.against else None
+    rows = {row: {"row": row, "against": against} for row in startup.ROWS}
+    missing = [row for row, of in rows.items() if not results.has(here.kind, "startup", of)]
+    if here.kind == "postgresql" and missing:
+        on_redis = _contenders([], [name for name in options.library or PEERS if name == "celery"])
+        figures = startup.measure(here, sources, options.rounds, has_celery=bool(on_redis))
+        for row in missing:
+            values = {name: each[row] for name, each in figures.items()}
+            results.add(here.kind, "startup", rows[row], values, startup.line(row, values))
+
+
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "memory": _memory,
     "notify": _notify,
@@ -339,6 +358,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "celery": _celery,
     "celery-memory": _celery_memory,
     "preload": _preload,
+    "startup": _startup,
 }
 
 

@@ -77,7 +77,9 @@ def measure(contender: str, database: str) -> dict[str, float]:
         enqueue = program["enqueue"]
         if isinstance(app, App):
             app.migrate()
-        with closing(app), _ready_worker(contender, folder) as worker:
+        path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
+        with closing(app), ready_worker(COMMANDS[contender], folder, os.environ | {"PYTHONPATH": path}) as worker:
+            time.sleep(1)  # the worker's services begin with their first run
             enqueue(time.time())
             worker.wait_for(1)
             began, started, _ = EVENT.unpack(worker.events.read_bytes())
@@ -91,15 +93,15 @@ def measure(contender: str, database: str) -> dict[str, float]:
 
 
 @contextmanager
-def _ready_worker(contender: str, folder: Path) -> Generator[Worker]:
+def ready_worker(command: str, folder: Path, env: dict[str, str]) -> Generator[Worker]:
+    """Start `python -m COMMAND`, and wait until it logs that it is ready. Kill its processes afterwards."""
     events = folder / "events"
     events.touch()
     log = folder / "log"
-    path = os.pathsep.join(filter(None, [str(folder), os.environ.get("PYTHONPATH")]))
     with log.open("w") as output:
         process = subprocess.Popen(
-            [sys.executable, "-m", *COMMANDS[contender].split()],
-            env=os.environ | {"PYTHONPATH": path},
+            [sys.executable, "-m", *command.split()],
+            env=env,
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,
@@ -109,8 +111,7 @@ def _ready_worker(contender: str, folder: Path) -> Generator[Worker]:
         while not re.search(r"\bready[:.]", log.read_text()):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"the worker didn't start:\n{log.read_text()[-2000:]}")
-            time.sleep(0.1)
-        time.sleep(1)  # the worker's services begin with their first run
+            time.sleep(0.02)
         yield Worker(process, events, log)
     finally:
         kill_tree(process.pid)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing, contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from bench import checkouts
 from bench.everyday.network import relayed
 from bench.features import report, rows
 from bench.features.harness import ROWS, URL
@@ -24,8 +25,6 @@ from bench.servers import SERVERS
 from support import own
 from support.urls import plain
 
-ROOT = Path(__file__).resolve().parents[2]
-
 
 class RowFailed(Exception):
     """A row's process failed. The message is the end of its output."""
@@ -34,7 +33,7 @@ class RowFailed(Exception):
 def measure(kinds: list[str], options: argparse.Namespace, results: Results) -> bool:
     """Measure the selected rows on each database that can start. Return whether there was one, and all rows ran."""
     names = _select(options.row or ["*"])
-    sources = [ROOT / "src", *([_source_of(options.against)] if options.against else [])]
+    sources = checkouts.sources(options.against)
     outcomes = []
     for kind in kinds:
         try:
@@ -57,13 +56,6 @@ def _select(patterns: list[str]) -> list[str]:
             raise SystemExit(f"No row matches {pattern!r}. The rows are: {', '.join(ROWS)}")
         names += matches
     return list(dict.fromkeys(names))
-
-
-def _source_of(checkout: Path) -> Path:
-    for folder in (checkout / "src", checkout):
-        if (folder / "rowlock/__init__.py").exists():
-            return folder.resolve()
-    raise SystemExit(f"{checkout} has no source of Rowlock. Pass a checkout, or its folder src.")
 
 
 @contextmanager
@@ -138,7 +130,7 @@ def _run(
         env = os.environ | {FOLDER: folder, URL: url, "PYTHONPATH": str(source), "PYTHONHASHSEED": "0"}
         with (log := Path(folder, "log")).open("w") as output:
             command = [sys.executable, "-m", "bench.features"]
-            done = subprocess.run(command, cwd=ROOT, env=env, stdout=output, stderr=output)
+            done = subprocess.run(command, cwd=checkouts.ROOT, env=env, stdout=output, stderr=output)
         if done.returncode:
             raise RowFailed(f"on {source}:\n{log.read_text()[-2000:]}")
         return json.loads(Path(folder, "costs.json").read_text())

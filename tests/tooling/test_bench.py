@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from support.installed import skip_or_fail
 from support.zygote import run_python
 
 pytestmark = pytest.mark.timeout(300)
@@ -155,7 +156,7 @@ def test_each_database_gets_its_measurements(tmp_path: Path, kind: str) -> None:
     assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
     parts = {"everyday", "memory", "steps", "pages", "preload"}
-    parts |= {"postgresql": {"notify", "snapshot", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
+    parts |= {"postgresql": {"notify", "snapshot", "startup", "tenants"}, "mariadb": {"snapshot"}}.get(kind, set())
     parts |= set() if kind == "sqlite" else {"idle-tenants"}
     assert {row["part"] for row in found} == parts
     assert all(row[figure] > 0 for row in found for figure in ("p50_ms", "jobs_per_s", "cpu_ms_per_s") if figure in row)
@@ -237,6 +238,25 @@ def test_the_snapshot_report_labels_a_run_that_was_stopped(tmp_path: Path, monke
     stopped = "PgQueuer 1.0, stopped after 70 s at 10,500 jobs"
     assert f"| Rowlock | 2,000 | 2,000 | 2,000 | 2,000 |\n| {stopped} | 500 |  |  | 250 |" in page.read_text()
     assert stopped in ET.parse(tmp_path / "assets/snapshot.svg").getroot().itertext()
+
+
+@pytest.mark.rest
+def test_startup_is_compared_with_celery_and_another_checkout(tmp_path: Path) -> None:
+    other = shutil.copytree(ROOT / "src/rowlock", tmp_path / "other/src/rowlock")
+    (other / "extra.py").touch()
+    with (other / "__init__.py").open("a") as file:
+        file.write("import rowlock.extra\n")
+    done = bench(tmp_path, "startup", "--quick", "--database=postgresql", f"--against={tmp_path / 'other'}")
+    if "left out" in done.stderr:
+        skip_or_fail(done.stderr)
+    assert done.returncode == 0, done.stderr
+    found = {row["of"]["row"]: row for row in rows(tmp_path)}
+    for name in "setup_modules", "orm_modules":
+        assert found[name]["other"] == found[name]["rowlock"] + 1
+    for name in "setup_modules", "orm_modules", "first_enqueue_ms", "worker_cpu_ms":
+        assert min(found[name]["rowlock"], found[name]["celery"]) > 0
+    assert found["setup_sqlalchemy_modules"]["celery"] == 0
+    assert done.stdout.count("ratio") == 2 * len(found)
 
 
 def features(folder: Path, *arguments: str, timeout: float = 280) -> subprocess.CompletedProcess[str]:
