@@ -38,6 +38,7 @@ from rowlock.worker.host import (
     requested_stop,
     since_outage_s,
 )
+from rowlock.worker.runtime import modules
 from rowlock.worker.runtime.event_loop import new_event_loop
 lazy from rowlock.worker.process import serve
 
@@ -166,6 +167,7 @@ def hosting(app: App) -> Generator[None]:
     Raises:
         StartRefused: The declarations or the settings don't allow a start.
     """
+    modules.load_all()  # before the host forks
     with app._hosted():  # noqa: SLF001
         app._check_start()
         yield

@@ -56,35 +56,6 @@ def project(tmp_path: Path) -> Project:
     return Project(tmp_path)
 
 
-OLD_VERSIONS = {
-    "pytest 6.2.5": """
-        import pytest
-        pytest.__version__ = "6.2.5"
-        del pytest.StashKey
-    """,
-    "pluggy 1.0.0": """
-        import pluggy, pytest
-        pluggy.__version__ = "1.0.0"
-        pytest.hookimpl = lambda *, hookwrapper=False: pluggy.HookimplMarker("pytest")(hookwrapper=hookwrapper)
-    """,
-}
-FORGET_THE_PLUGIN = 'import sys; sys.modules.pop("rowlock.testing.plugin", None)'  # the zygote has imported it
-
-
-@pytest.mark.parametrize("version", OLD_VERSIONS)
-def test_an_old_pytest_fails_only_the_tests_that_use_the_fixture(project: Project, version: str) -> None:
-    # contract: X1
-    project.write("old.py", textwrap.dedent(OLD_VERSIONS[version]) + FORGET_THE_PLUGIN)
-    project.write("pytest.ini", SETTINGS.replace("--strict-markers", "-p old"))
-    printed = project.pytest("""
-        def test_without_rowlock(): ...
-        def test_with_rowlock(rowlock_test): ...
-    """)
-    assert "1 passed, 1 error" in printed
-    assert "needs pytest 7 and pluggy 1.2 or newer" in printed
-    assert version in printed
-
-
 def test_the_fixture_finds_the_application(project: Project) -> None:
     # contract: X1
     printed = project.pytest("""

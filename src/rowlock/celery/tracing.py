@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from billiard.einfo import ExceptionInfo
-from celery import signals
 from celery.exceptions import Ignore, Reject, Retry
 
 from rowlock.adapters import HostedAttempt, PortableError
@@ -117,10 +116,7 @@ def portable(error: BaseException) -> PortableError:
         BaseException.with_traceback(error, whole)
 
 
-def _remember_exception(task_id: str, **_: Any) -> None:
+def remember_exception(task_id: str, **_: Any) -> None:
     """Keep a failed task's own exception. The tracer returns another one if it can't pickle it."""
     if (raised := _raised.get()) is not None:
         raised[task_id] = sys.exception()
-
-
-signals.task_failure.connect(_remember_exception, weak=False)

@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, NoReturn
 
 from amqp.protocol import queue_declare_ok_t
+from celery import signals
 from kombu.transport import TRANSPORT_ALIASES, virtual
 
 from rowlock import State
@@ -15,17 +16,18 @@ from rowlock.celery.events import EventBroker
 from rowlock.celery.message import TaskMessage
 from rowlock.celery.publisher import Publisher
 from rowlock.celery.sidecar import WATCH_S
-from rowlock.celery.tracing import TaskOutcome
+from rowlock.celery.tracing import TaskOutcome, remember_exception
 from rowlock.errors import ArgumentError, NotMigrated
 
 NAME = "rowlock"
 _POLL_S = 0.05
 _PAGE = 1_000
-TRANSPORT_ALIASES[NAME] = f"{__name__}:Transport"
 
 
 def install(celery: Any, adapter: Callable[[], Any], event_broker: str | None) -> None:
     """Make Rowlock the broker of `celery`. A connection for reading with an explicit URL still reaches that URL."""
+    TRANSPORT_ALIASES[NAME] = f"{__name__}:Transport"
+    signals.task_failure.connect(remember_exception, weak=False)
     for_write = celery.connection_for_write
     for_read = celery.connection_for_read
     per_thread = threading.local()

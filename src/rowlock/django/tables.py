@@ -10,6 +10,7 @@ from rowlock.django.application import get_app
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import DatabaseUnavailable, NotMigrated
+from rowlock.worker.runtime import modules
 
 
 def install(_apps: object, schema_editor: Any) -> None:
@@ -19,6 +20,8 @@ def install(_apps: object, schema_editor: Any) -> None:
 
 def before_migrate(*, using: str, plan: Any = (), **_kwargs: object) -> None:
     """Create the tables first, because another app's data migration may enqueue, and tests may skip migrations."""
+    if in_test_environment():
+        modules.load_all()  # a module that a test loads would keep its frozen time or its patches
     extend_flush(connection=connections[using])  # an in-memory database may have been open before the tests
     if in_test_environment() or any(each.app_label == "rowlock" and not backwards for each, backwards in plan):
         _install(using)

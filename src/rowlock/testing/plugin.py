@@ -1,19 +1,18 @@
 """The pytest plugin: the fixture `rowlock_test`, the setting `rowlock_app` and the marker `rowlock`.
 
-Every run of pytest loads this module, so it imports the rest of Rowlock only when a fixture is used. For the
-same reason, it must load under any version of pytest and pluggy.
+Every run of pytest loads this module, so it imports the rest of Rowlock only when a fixture is used. It does that
+inside functions, and keeps its annotations as strings, because pytest would resolve a lazy import.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
-import re
-from collections.abc import Iterator
+import sys
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-import pluggy
 import pytest
 
 if TYPE_CHECKING:
@@ -26,13 +25,7 @@ MARKER = (
     "rowlock(server, *, now, leases, allow_failures): run rowlock_test on a database server (postgresql, mariadb, "
     "mysql) instead of SQLite files. The other arguments go to TestApp."
 )
-
-
-def _is_at_least(version: str, major: int, minor: int) -> bool:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]] >= [major, minor]
-
-
-_IS_SUPPORTED = _is_at_least(pytest.__version__, 7, 0) and _is_at_least(pluggy.__version__, 1, 2)
+MISSING_SERVERS = pytest.StashKey[dict[str, str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -43,8 +36,32 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Register the pytest marker `rowlock`."""
     config.addinivalue_line("markers", MARKER)
-    if _IS_SUPPORTED:
-        config.pluginmanager.import_plugin("rowlock.testing.reporting")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail the test for unchecked handler failures. Raising in fixture teardown would report a pass plus an error."""
+    __tracebackhide__ = True
+    if "rowlock.testing.case" not in sys.modules:  # then no fixture can be a TestApp, so skip the import
+        return (yield)
+    from rowlock.testing.case import TestApp
+
+    cases = [each for each in getattr(item, "funcargs", dict[str, Any]()).values() if isinstance(each, TestApp)]
+    try:
+        result = yield
+    except BaseException as error:
+        for case in cases:
+            case.check_failures(error)
+        raise
+    for case in cases:
+        case.check_failures()
+    return result
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """List the missing servers in red, so that skipped tests aren't mistaken for passed ones."""
+    for server, reason in config.stash.get(MISSING_SERVERS, dict[str, str]()).items():
+        terminalreporter.write_line(f"NOT TESTED on {server}: {reason}", red=True, bold=True)
 
 
 @pytest.fixture
@@ -62,11 +79,6 @@ def rowlock_app(pytestconfig: pytest.Config) -> App:
 @pytest.fixture
 def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[TestApp]:
     """A test case: see `rowlock.testing.TestApp`."""
-    if not _IS_SUPPORTED:
-        raise pytest.UsageError(
-            f"The fixture rowlock_test needs pytest 7 and pluggy 1.2 or newer, but this is pytest {pytest.__version__} "
-            f"with pluggy {pluggy.__version__}. Run pip install --upgrade pytest pluggy."
-        )
     from rowlock.testing.case import TestApp
 
     marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # untyped in pytest
@@ -107,7 +119,7 @@ def load_app(setting: str) -> App:
 
 def _create_engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app: App) -> dict[str, Any]:
     """Create a temporary database for each configured one. Skip the test if there is no server."""
-    from rowlock.testing import reporting, routing, servers
+    from rowlock.testing import routing, servers
 
     engines: dict[str, Any] = {}
     try:
@@ -116,6 +128,6 @@ def _create_engines(request: pytest.FixtureRequest, stack: ExitStack, server: st
             engines[name] = servers.engine_for(url)
             stack.callback(engines[name].dispose)
     except servers.NoServerError as error:
-        request.config.stash.setdefault(reporting.MISSING_SERVERS, {})[server] = str(error)
+        request.config.stash.setdefault(MISSING_SERVERS, {})[server] = str(error)
         pytest.skip(str(error))
     return engines

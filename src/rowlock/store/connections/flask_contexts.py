@@ -7,10 +7,11 @@ the other functions. This uses Flask's signals instead of the extension, because
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-import flask
+lazy import flask
 
 
 @dataclass(slots=True)
@@ -20,7 +21,7 @@ class Ending:
     is_success: bool
     defers_errors: bool
     """Whether a close must not raise: in a request, whose status isn't known yet, and during the teardown."""
-    response: flask.Response | None = None
+    response: Any = None
     failure: Exception | None = None
     """The error to raise if the context would otherwise end with a success."""
 
@@ -31,14 +32,22 @@ _torn_down: ContextVar[Ending | None] = ContextVar("rowlock_torn_down", default=
 
 def watch() -> Ending | None:
     """Watch the current application context, and return its ending. Return None outside of a context."""
-    if not flask.has_app_context():
+    if "flask" not in sys.modules or not flask.has_app_context():
         return None
+    _connect_signals()
     # No signal comes before the teardown functions. The last of them runs first.
     teardowns = flask.current_app.teardown_appcontext_funcs
     if teardowns[-1:] != [_before_teardown]:
         teardowns.append(_before_teardown)
     in_request = flask.has_request_context()
     return _endings.setdefault(_context(), Ending(is_success=not in_request, defers_errors=in_request))
+
+
+@cache
+def _connect_signals() -> None:
+    flask.request_finished.connect(_on_response)
+    flask.appcontext_tearing_down.connect(_on_teardown)
+    flask.appcontext_popped.connect(_on_popped)
 
 
 def _before_teardown(_error: BaseException | None) -> None:
@@ -49,20 +58,17 @@ def _context() -> object:
     return cast("Any", flask.g)._get_current_object()  # noqa: SLF001 - Flask's API
 
 
-@flask.request_finished.connect
 def _on_response(_app: flask.Flask, response: flask.Response, **_: object) -> None:
     if ending := _endings.get(_context()):
         ending.response = response
         ending.is_success = response.status_code < 400
 
 
-@flask.appcontext_tearing_down.connect
 def _on_teardown(_app: flask.Flask, exc: BaseException | None = None, **_: object) -> None:
     ending = _endings.pop(_context(), None)
     _torn_down.set(ending if exc is None else None)
 
 
-@flask.appcontext_popped.connect
 def _on_popped(_app: flask.Flask, **_: object) -> None:
     ending = _torn_down.get()
     _torn_down.set(None)

@@ -25,6 +25,7 @@ from typing import Any
 from rowlock.errors import StartRefused
 from rowlock.model.messages.log import log
 from rowlock.worker.handler_processes import fork_safety
+from rowlock.worker.runtime import modules
 from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
 lazy from rowlock.worker.handler_processes import child
 
@@ -43,6 +44,7 @@ def preloaded(private: Collection[int]) -> Generator[None]:
     `private` has the file descriptors that only the worker may keep. Raises `StartRefused` if a fork isn't safe.
     """
     global _current  # noqa: PLW0603 - a fact about the whole process
+    modules.load_all()
     with closing(Template(private)) as template:
         template.refuse_if_unsafe()
         _current = template

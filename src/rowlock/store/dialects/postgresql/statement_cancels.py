@@ -10,8 +10,9 @@ So a silent server would freeze the whole process. `psycopg[c]` uses the system'
 import sys
 from asyncio import CancelledError
 from functools import cache, partial
-from importlib import import_module
 from typing import Any
+
+lazy import psycopg
 
 
 def allow(connection: Any, *, allowed: bool) -> None:
@@ -36,8 +37,7 @@ def would_block(connection: Any) -> bool:
     raw = getattr(connection, "driver_connection", connection)
     if not hasattr(raw, "_try_cancel"):  # not psycopg
         return False
-    capabilities = getattr(import_module("psycopg"), "capabilities", None)  # psycopg 3.1 has none, and always blocks
-    return capabilities is None or not capabilities.has_cancel_safe()
+    return not psycopg.capabilities.has_cancel_safe()
 
 
 def _raise_interrupt(try_cancel: Any, *args: Any, **options: Any) -> Any:
