@@ -38,7 +38,7 @@ def test_a_class_variable_needs_no_type() -> None:  # contract: J3
 
 
 def test_the_defaults_of_a_struct_are_found_without_its_signature() -> None:  # contract: J3
-    assert layout_of(Line, Line, FieldPath("job", "Line"), None).defaults == {"count", "tags"}
+    assert layout_of(Line, Line, FieldPath("job", "Line"), None).defaults.keys() == {"count", "tags"}
 
 
 def test_one_module_reads_annotations() -> None:

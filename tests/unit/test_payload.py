@@ -1,5 +1,7 @@
 """Every supported payload type round-trips."""
 
+from __future__ import annotations  # many users' modules still have string annotations
+
 import dataclasses
 import enum
 import json

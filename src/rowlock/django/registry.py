@@ -16,7 +16,7 @@ from django.utils.module_loading import module_has_submodule
 
 from rowlock.django.compat import InvalidTask, Task
 from rowlock.django.config import get_config
-from rowlock.model.helpers.lazy_objects import has_type
+from rowlock.model.helpers.lazy_objects import declared_in, has_type
 from rowlock.model.messages.error_text import is_library
 
 tasks: dict[str, Any] = {}
@@ -105,6 +105,6 @@ def _can_have_tasks(name: str) -> bool:
 
 def _register_all(module: ModuleType) -> None:
     """Remember other backends' tasks too, because `using(backend=…)` can send them to Rowlock."""
-    for value in list(vars(module).values()):
+    for value in declared_in(module):
         if has_type(value, Task):
             tasks.setdefault(value.module_path, value)

@@ -2,6 +2,8 @@
 
 # contract: U3, Z4
 
+from __future__ import annotations  # many users' modules still have string annotations
+
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal

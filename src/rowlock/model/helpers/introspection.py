@@ -60,14 +60,16 @@ def evaluate_field(cls: type, name: str, names: Mapping[str, Any] | None = None,
         return None
     _require_defined(base, name)
     # `get_type_hints` evaluates all annotations of a class, so it gets a class that has only this one.
-    body = {
-        "__annotations__": {name: annotations_of(base)[name]},
-        "__module__": base.__module__,
-        "__type_params__": base.__type_params__,
-    }
-    hint = get_type_hints(type(base.__name__, (), body), localns=names, include_extras=include_extras)[name]
+    holder = with_one_field(base, name, annotations_of(base)[name])
+    hint = get_type_hints(holder, localns=names, include_extras=include_extras)[name]
     _evaluate_aliases(hint, set())
     return hint
+
+
+def with_one_field(cls: type, name: str, annotation: Any) -> type:
+    """Return a class with only this annotation, which means there what it would mean in `cls`."""
+    body = {"__annotations__": {name: annotation}, "__module__": cls.__module__, "__type_params__": cls.__type_params__}
+    return type(cls.__name__, (), body)
 
 
 def evaluate_signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -1,13 +1,12 @@
 """The annotations of a class, with names looked up and type variables replaced by their types."""
 
-import inspect
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar, cast, get_args, get_origin
+from typing import Any, Generic, NoExtraItems, Protocol, TypeVar, TypeVarTuple, cast, get_args, get_origin
 
 from rowlock.errors import DeclarationError
-from rowlock.model.helpers.introspection import annotations_of, evaluate_field
+from rowlock.model.helpers.introspection import annotations_of, evaluate_field, with_one_field
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +55,38 @@ def field_hints(tp: Any, fields: Iterable[str], place: FieldPath, localns: Mappi
     return {name: _substitute(hint, _binding_of(name, cls, bindings)) for name, hint in hints.items()}
 
 
+def extra_items_hint(tp: Any, place: FieldPath, localns: Mapping[str, Any] | None) -> Any:
+    """Return a TypedDict's `extra_items`, which Python neither evaluates nor inherits, or None if it has none."""
+    bindings: dict[type, dict[Any, Any]] = {}
+    _bind(tp, bindings)
+    for base, binding in bindings.items():
+        if getattr(base, "__closed__", False):
+            break
+        if (written := getattr(base, "__extra_items__", NoExtraItems)) is not NoExtraItems:
+            holder = with_one_field(base, "item", written)
+            return _substitute(field_hints(holder, ["item"], place, _names(base, localns))["item"], binding)
+    return None
+
+
+def alias_value(tp: Any) -> Any:
+    """Return the type behind `type X = …`, with the arguments of `X[…]` or their defaults in it."""
+    alias = get_origin(tp) or tp
+    return _substitute(alias.__value__, _binding(alias.__type_params__, get_args(tp)))
+
+
+def _binding(parameters: Sequence[Any], arguments: Sequence[Any]) -> dict[Any, Any]:
+    """Return the arguments of each type variable. Only a `*Ts` can have more or less than one."""
+    binding: dict[Any, Any] = {}
+    for index, parameter in enumerate(parameters):
+        if arguments:
+            count = len(arguments) - len(parameters[index + 1 :]) if isinstance(parameter, TypeVarTuple) else 1
+            binding[parameter] = arguments[:count]
+            arguments = arguments[count:]
+        elif parameter.has_default():
+            binding[parameter] = [_substitute(parameter.__default__, binding)]
+    return binding
+
+
 def _names(cls: type, localns: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the names that annotations may use besides their module's globals. The inner scope wins."""
     module = vars(sys.modules[cls.__module__]) if cls.__module__ in sys.modules else {}
@@ -72,7 +103,7 @@ def _bind(tp: Any, bindings: dict[type, dict[Any, Any]]) -> None:
     cls: Any = get_origin(tp) or tp
     if not isinstance(cls, type) or cls in bindings:
         return
-    bindings[cls] = dict(zip(getattr(cls, "__parameters__", ()), get_args(tp), strict=False))
+    bindings[cls] = _binding(getattr(cls, "__parameters__", ()), get_args(tp))
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         if get_origin(base) not in (Generic, Protocol):  # Generic and Protocol only declare type variables
             _bind(_substitute(base, bindings[cls]), bindings)
@@ -93,8 +124,10 @@ def _binding_of(name: str, cls: type, bindings: dict[type, dict[Any, Any]]) -> d
 def _substitute(tp: Any, binding: Mapping[Any, Any]) -> Any:
     """Substitute the type variables in an annotation. Unbound variables stay unchanged."""
     if isinstance(tp, TypeVar):
-        return binding.get(tp, tp)
+        return binding[tp][0] if tp in binding else tp
     parameters: tuple[Any, ...] = getattr(tp, "__parameters__", ())
-    if not binding or not parameters or inspect.isclass(tp):
+    if get_origin(tp) is None:  # a class or an alias has its own variables, but pydantic's `Page[T]` is a class, too
+        parameters = getattr(tp, "__pydantic_generic_metadata__", {}).get("parameters", ())
+    if not binding or not parameters:
         return tp
-    return tp[tuple(binding.get(parameter, parameter) for parameter in parameters)]
+    return tp[tuple(each for parameter in parameters for each in binding.get(parameter, [parameter]))]

@@ -88,7 +88,7 @@ def _kind(schema: Any) -> str:
 def _parts(schema: Any) -> list[Any]:
     kind = _kind(schema)
     if kind in ("record", "tagged"):
-        return list(schema[1].values())
+        return [*schema[1].values(), *schema[2:]]  # a third item is the dict of a TypedDict's further keys
     if kind in ("union", "tuple"):
         return schema[1]
     return schema[1:] if kind in (*_ARRAYS, "dict", "optional", ABSENT, DEFAULT) else []
@@ -99,7 +99,8 @@ def _matching_parts(stored: Any, wanted: Any) -> list[tuple[Any, Any]]:
     kind = _kind(wanted)
     if kind in ("record", "tagged"):
         fields: dict[str, Any] = stored[1] if _kind(stored) == kind else {}
-        return [(part, wanted[1][name]) for name, part in fields.items() if name in wanted[1]]
+        further = zip(stored[2:] if _kind(stored) == kind else (), wanted[2:], strict=False)
+        return [*((part, wanted[1][name]) for name, part in fields.items() if name in wanted[1]), *further]
     if kind in _ARRAYS:
         return [(part, wanted[1]) for part in _parts(stored)]
     return list(zip(_parts(stored), _parts(wanted), strict=False))
@@ -115,6 +116,10 @@ def _reads_untyped(schema: Any) -> bool:
 
 def _unmarked(field: Any) -> Any:
     return field[1] if _kind(field) in (ABSENT, DEFAULT) else field
+
+
+def _field(record: Any, name: str | None) -> Any:
+    return _unmarked(record[1][name]) if name in record[1] else record[2][1] if record[2:] else None
 
 
 def _resolved(schema: Any, above: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
@@ -177,9 +182,11 @@ class _Comparison:
             return True
         always_stored = {name for name, field in old[1].items() if _kind(field) != ABSENT}
         required = {name for name, field in new[1].items() if _kind(field) not in (ABSENT, DEFAULT)}
-        if not (required <= always_stored and old[1].keys() <= new[1].keys()):
+        # A key that one side doesn't name is one of its further keys, if it has such. None stands for all others.
+        parts = [(_field(old, name), _field(new, name)) for name in {*old[1], *new[1], None}]
+        if not required <= always_stored or any(was and not now for was, now in parts):
             return False
         self._open.add(pair)
-        result = all(self.fits(_unmarked(old[1][n]), _unmarked(new[1][n]), above_old, above_new) for n in old[1])
+        result = all(self.fits(was, now, above_old, above_new) for was, now in parts if was)
         self._open.remove(pair)
         return result

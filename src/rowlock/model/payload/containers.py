@@ -142,8 +142,8 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
     return done
 
 
-def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
-    """Return the codec for `dict[K, X]` or `Mapping[K, X]`."""
+def dict_shape(item: Shape, key: Shape = SCALARS[str], *, is_frozen: bool = False) -> Shape:
+    """Return the codec for `dict[K, X]`, `frozendict[K, X]` or `Mapping[K, X]`."""
     encode_key = key.encode
     encode_item = item.encode
     decode_item = item.decode
@@ -160,7 +160,8 @@ def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
     def decode(raw: Any) -> Any:
         if type(raw) is not dict:
             raise wrong_json("an object", raw)
-        return each_entry(key.decode, decode_item, raw)
+        entries = each_entry(key.decode, decode_item, raw)
+        return frozendict(entries) if is_frozen else entries
 
     keys = [] if key.kind == "str" else [key.schema(())]
     return Shape("dict", encode, decode, lambda outer: ["dict", item.schema(outer), *keys])

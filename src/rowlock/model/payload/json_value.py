@@ -91,7 +91,7 @@ def _plain(depth: int, value: Any) -> Any:
         raise TypeMismatch(f"it contains itself, or is nested more than {NESTING_LIMIT} levels deep. Flatten it.")
     if cls is not dict and cls is not list:
         refuse_forbidden(value)
-    if issubclass(cls, dict):
+    if issubclass(cls, dict | frozendict):
         spend(len(value) * ENTRY_BYTES)
         entries = each_entry(_key, _PLAIN_AT[depth + 1], value)
         return Tagged(entries) if cls is Tagged else entries
@@ -130,7 +130,7 @@ def _annotation(value: Any, depth: int) -> str | None:
         return "None"
     if depth > 5 or why_forbidden(cls):
         return None
-    if issubclass(cls, dict):
+    if issubclass(cls, dict | frozendict):
         keys = union(value)
         items = union(value.values())
         return keys and items and f"dict[{keys}, {items}]"

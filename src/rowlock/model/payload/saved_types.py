@@ -35,7 +35,7 @@ def refuse_lost_type(saved: str | None, codec: WireType[Any]) -> None:
 
 def _is_json(value: object) -> bool:
     """Return whether a value has only JSON's own types, so that comparing it runs none of the user's code."""
-    if type(value) is dict:
+    if type(value) in (dict, frozendict):
         return all(type(key) is str and _is_json(item) for key, item in cast("dict[Any, Any]", value).items())
     if type(value) is list:
         return all(map(_is_json, cast("list[Any]", value)))

@@ -13,6 +13,7 @@ from rowlock.errors import DeclarationError
 from rowlock.model.attempts.outcomes import Outcome
 from rowlock.model.helpers.introspection import evaluate_annotation, inspect_signature, is_type_alias
 from rowlock.model.helpers.validation import short_repr
+from rowlock.model.payload.annotations import alias_value
 
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
@@ -176,7 +177,7 @@ def plain_type(annotation: Any) -> Any:
         if get_origin(annotation) is Annotated:
             annotation = get_args(annotation)[0]
         elif is_type_alias(annotation):
-            annotation = annotation.__value__
+            annotation = alias_value(annotation)
         else:
             return annotation
 

@@ -77,7 +77,7 @@ def _type_name(schema: Any, inside: Callable[[Any], str] | None = None) -> str:
 def with_fields(schema: Any) -> str:
     """Return a schema with the JSON of its classes and enums spelled out, for a person who has to write a value."""
     match schema:
-        case ["record", fields]:
+        case ["record", fields, *_]:
             return "{" + ", ".join(f'"{name}": {with_fields(each)}' for name, each in fields.items()) + "}"
         case ["tagged", members]:
             return " | ".join(f'{{"{tag}": {with_fields(each)}}}' for tag, each in members.items())

@@ -1,3 +1,5 @@
+from __future__ import annotations  # many users' modules still have string annotations
+
 import functools
 import os
 import signal

@@ -157,7 +157,7 @@ def _sort_of(kind: type) -> str | None:
         return _SEQUENCE
     if kind in (set, frozenset):
         return _SET
-    if kind in (dict, RowMapping):
+    if kind in (dict, frozendict, RowMapping):
         return _MAPPING
     marks = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields_set__", "__attrs_attrs__"
     return _FIELDS if any(hasattr(kind, mark) for mark in marks) else None
