@@ -1,4 +1,4 @@
-"""The entry in `INSTALLED_APPS`."""
+"""The entry in `INSTALLED_APPS`. Django resolves the lazy imports of this module, so it has none."""
 
 from contextlib import suppress
 
@@ -8,10 +8,10 @@ from django.core.signals import setting_changed
 from django.db.backends.signals import connection_created
 from django.db.models.signals import pre_migrate
 
-lazy from rowlock.django import real_database, registry, tables
-lazy from rowlock.django.application import apply_changed_tasks
-lazy from rowlock.django.checks import check_configuration, check_deployment
-lazy from rowlock.django.config import get_config, routed_alias
+from rowlock.django import real_database, tables
+from rowlock.django.backend import on_setting_changed
+from rowlock.django.checks import check_configuration, check_deployment
+from rowlock.django.config import routed_alias
 
 
 class RowlockConfig(AppConfig):
@@ -30,14 +30,4 @@ class RowlockConfig(AppConfig):
         checks.register(check_deployment, "rowlock", deploy=True)
         pre_migrate.connect(tables.before_migrate, sender=self)
         connection_created.connect(tables.extend_flush)
-        setting_changed.connect(_on_setting_changed)
-
-
-def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
-    if setting == "DATABASE_ROUTERS":
-        routed_alias.cache_clear()
-    if setting in ("TASKS", "INSTALLED_APPS"):
-        get_config.cache_clear()
-        registry.discover.cache_clear()
-    if setting == "TASKS":
-        apply_changed_tasks()
+        setting_changed.connect(on_setting_changed)

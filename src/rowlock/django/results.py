@@ -12,7 +12,7 @@ from rowlock.django.task_job import CallInfo, TaskJob
 from rowlock.errors import JobFailed, LeaseLost, NotFound, ResultError
 from rowlock.features.results import sql as results
 from rowlock.model.attempts.settlement import State
-from rowlock.model.helpers.class_lookup import imported_class
+from rowlock.model.helpers.lazy_objects import imported_class
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
 from rowlock.model.messages.error_text import class_path
 from rowlock.model.payload import tags

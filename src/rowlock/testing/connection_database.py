@@ -15,7 +15,7 @@ from rowlock.store import migrations
 from rowlock.store.clock import Clock
 from rowlock.store.connections.database import Arguments, Database, StoreFunction
 from rowlock.store.connections.sqlite_writer import AccessMode
-from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects import dialect_named
 from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.dialects.time_zones import Offsets
 from rowlock.store.driver_errors import translate_errors
@@ -90,7 +90,7 @@ class ConnectionDatabase(Database):
         Raises `KitError` if the database may be real, unless it can refuse every commit.
         """
         raw: Any = self.connection.connection.dbapi_connection
-        self.dialect = DIALECTS[self.dialect.connector.detect_dialect(raw)]
+        self.dialect = dialect_named(self.dialect.connector.detect_dialect(raw))
         with closing(raw.cursor()) as cursor:
             self.dialect.connector.add_functions(cursor)
         main_guard = main.guard if isinstance(main, ConnectionDatabase) else None

@@ -14,14 +14,19 @@ lazy from rowlock.worker.lease_renewer import RenewalService
 lazy from rowlock.worker.monitoring.outage import ServiceHealth
 lazy from rowlock.worker.state.resources import WorkerResources
 
+# Behind an alias, a field's type isn't imported until somebody reads the annotation.
+type _Fetchers = Sequence[Fetcher]
+type _Services = Sequence[Service]
+type _Renewals = Sequence[RenewalService]
+
 
 class ConsumerServices(NamedTuple):
     """A consumer's background services. The worker starts and stops them."""
 
-    fetchers: Sequence[Fetcher]
-    maintenance: Sequence[Service]
+    fetchers: _Fetchers
+    maintenance: _Services
     """The services that are cancelled when the shutdown begins."""
-    renewal: Sequence[RenewalService]
+    renewal: _Renewals
 
 
 class Consumer(Protocol):

@@ -11,7 +11,7 @@ from sqlalchemy.schema import CreateColumn
 
 from rowlock.store import migrations
 from rowlock.store.connections.database import Database
-from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects import dialect_named
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.migrations.migration import AddColumn, CreateIndex, DropColumn, DropIndex, DropTable, Migration
 from rowlock.store.sql_context import SqlContext
@@ -91,7 +91,7 @@ def definitions(statements: Iterable[str], ignored: set[str]) -> dict[str, list[
 def test_the_tables_differ_from_a_format_only_by_later_migrations(stored: Format, kind: str) -> None:
     # contract: S1
     db = SqlContext("default", make_url("sqlite://"))
-    db.use_server_dialect(DIALECTS[kind])
+    db.use_server_dialect(dialect_named(kind))
     later = migrations.MIGRATIONS[[each.name for each in migrations.MIGRATIONS].index(stored.migration) + 1 :]
     then = definitions(stored.statements(kind), names_changed_by(later))
     now = definitions(migrations.objects.statements(db).values(), names_changed_by(later))

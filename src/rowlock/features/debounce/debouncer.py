@@ -13,8 +13,7 @@ from rowlock.features.debounce.merge import Merge
 from rowlock.store.probes import Probe
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.types.claims import Claimed
-from rowlock.worker.background_service import Service
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import Service, ServiceContext
 from rowlock.worker.state.job_hooks import Query
 
 MIN_WAIT_S = 0.05

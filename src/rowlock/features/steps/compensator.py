@@ -11,8 +11,7 @@ from rowlock.features.steps.waking import COMPENSATOR
 from rowlock.model.attempts.settlement import State
 from rowlock.store.admin.replay import Replay
 from rowlock.store.probes import Probe
-from rowlock.worker.background_service import Service
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import Service, ServiceContext
 from rowlock.worker.monitoring.events import Event
 from rowlock.worker.registry import KnownVersions
 

@@ -19,7 +19,7 @@ from rowlock.model.payload.signature import read_parameters
 from rowlock.store.admin import records
 from rowlock.store.jobs.enqueue import insert_jobs
 from rowlock.store.sql_context import SqlContext, database_now
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import ServiceContext
 from rowlock.worker.state.job_hooks import Query
 
 ANNOUNCE_REVOKED = "rowlock.celery.announce_revoked"

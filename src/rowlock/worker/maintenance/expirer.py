@@ -14,8 +14,7 @@ from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
 from rowlock.store.jobs.expiry import cancel_expired, next_expiry
 from rowlock.store.probes import Probe
-from rowlock.worker.background_service import Service
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import Service, ServiceContext
 
 MIN_POLL_S = 0.25
 MAX_POLL_S = 5.0

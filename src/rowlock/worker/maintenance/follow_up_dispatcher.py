@@ -13,8 +13,7 @@ from collections.abc import Sequence
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.jobs import follow_ups
 from rowlock.store.probes import Probe
-from rowlock.worker.background_service import Service
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import Service, ServiceContext
 
 
 class FollowUpDispatcher(Service):

@@ -9,8 +9,7 @@ from collections.abc import Collection, Sequence
 
 from rowlock.store.jobs import ordering
 from rowlock.store.probes import Probe
-from rowlock.worker.background_service import Service
-from rowlock.worker.feature import ServiceContext
+from rowlock.worker.background_service import Service, ServiceContext
 from rowlock.worker.state.job_hooks import Query
 
 PASS_PAUSE_S = 2.0

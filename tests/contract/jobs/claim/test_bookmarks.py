@@ -12,7 +12,7 @@ import pytest
 from rowlock import App, State
 from rowlock.store import schema
 from rowlock.store.claim_cache import Backlogs
-from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects import dialect_named
 from rowlock.store.job_sql import LIMITED
 from rowlock.store.jobs import bookmarks
 from rowlock.store.jobs.leases import JobLeases
@@ -262,7 +262,7 @@ def test_a_test_clock_a_tenant_schema_and_citus_have_no_bookmarks(
     # contract: C10
     with JobTable(queue.table.database) as with_test_clock:
         assert Queue(with_test_clock, monkeypatch).work(100) == []
-    for name, value in {"tenant": "acme", "dialect": DIALECTS["citus"]}.items():
+    for name, value in {"tenant": "acme", "dialect": dialect_named("citus")}.items():
         with monkeypatch.context() as patch:
             patch.setattr(queue.table.db, name, value)
             assert not bookmarks.are_supported(queue.table.db)

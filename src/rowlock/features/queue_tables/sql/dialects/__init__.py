@@ -4,14 +4,14 @@ from rowlock.features.queue_tables.sql.dialects.base import TableDialect
 from rowlock.features.queue_tables.sql.dialects.mysql import MySQLTables
 from rowlock.features.queue_tables.sql.dialects.postgresql import PostgreSQLTables
 from rowlock.features.queue_tables.sql.dialects.sqlite import SQLiteTables
-from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects import dialect_named
 from rowlock.store.sql_context import SqlContext
 
 _BY_NAME: dict[str, TableDialect] = {
     "postgresql": PostgreSQLTables(),
     "citus": PostgreSQLTables(),
-    "mysql": MySQLTables(DIALECTS["mysql"]),
-    "mariadb": MySQLTables(DIALECTS["mariadb"]),
+    "mysql": MySQLTables(dialect_named("mysql")),
+    "mariadb": MySQLTables(dialect_named("mariadb")),
     "sqlite": SQLiteTables(),
 }
 
