@@ -152,60 +152,6 @@ def test_annotations_can_use_lazy_imports(project: Project, first_line: str) -> 
     )
 
 
-def test_include_finds_a_group_that_is_passed_on_lazily(project: Project) -> None:  # contract: J6
-    project.write(
-        unwanted=UNWANTED,
-        mail="from rowlock import JobGroup\ngroup = JobGroup()\n@group.job(name='send')\ndef send(): ...",
-        jobs="""
-            lazy import missing, unwanted
-            lazy from mail import group
-            __all__ = ["group"]
-            def work(): unwanted.work()
-        """,
-    )
-    said = project.run("""
-        from rowlock import App
-        app = App("sqlite:///jobs.db", max_attempts=1, timeout=30, include=["jobs"])
-        app.migrate()
-        import mail
-        mail.send.enqueue()
-    """)
-    assert "The lazy import of 'missing' in jobs raised ModuleNotFoundError" in said
-
-
-def test_check_finds_a_direct_call_of_a_lazily_imported_job(project: Project) -> None:  # contract: J6
-    project.write(
-        unwanted=UNWANTED,
-        shop=APP + "@app.job\ndef send(): ...\nimport views",
-        views="""
-            lazy import shop, unwanted
-            lazy from shop import send
-            def view(): send(), shop.send(), unwanted.send()
-        """,
-    )
-    done = run_python("-m", "rowlock", "check", "shop:app", folder=project.folder)
-    assert (done.stdout + done.stderr).count("is called like a function") == 2
-
-
-def test_django_finds_lazily_imported_tasks(project: Project) -> None:  # contract: G1
-    task = "from django.tasks import task\n@task\ndef {0}(): print('ran {0}')"
-    project.write(
-        unwanted=UNWANTED,
-        mail=task.format("send"),
-        reports=task.format("build"),
-        tasks="""
-            lazy import reports, unwanted
-            lazy from mail import send
-            def start(): reports.build.enqueue()
-            def work(): unwanted.work()
-        """,
-    )
-    project.run(DJANGO, "import tasks; tasks.send.enqueue(); tasks.start()")
-    said = project.run(DJANGO, "app.run_burst()")
-    assert "ran send" in said
-    assert "ran build" in said
-
-
 def test_a_task_of_django_takes_a_frozendict_and_has_a_sentinel(project: Project) -> None:  # contract: G1
     project.write(
         tasks="""

@@ -17,7 +17,7 @@ from django.tasks.exceptions import InvalidTask
 from django.utils.module_loading import module_has_submodule
 
 from rowlock.django.config import get_config
-from rowlock.model.helpers.lazy_objects import declared_in, has_type
+from rowlock.model.helpers.lazy_objects import has_type
 from rowlock.model.messages.error_text import is_library
 
 tasks: dict[str, Any] = {}
@@ -106,6 +106,6 @@ def _can_have_tasks(name: str) -> bool:
 
 def _register_all(module: ModuleType) -> None:
     """Remember other backends' tasks too, because `using(backend=…)` can send them to Rowlock."""
-    for value in declared_in(module):
+    for value in list(vars(module).values()):
         if has_type(value, Task):
             tasks.setdefault(value.module_path, value)

@@ -83,8 +83,10 @@ class ConsumerFeature(Feature, ABC):
     """A feature that has queues of its own."""
 
     @abstractmethod
-    def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
-        """Return this feature's consumer for `db`, without a query. See `Worker` for `queues` and `largest_lease`."""
+    def consumers(
+        self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool
+    ) -> list[Consumer]:
+        """Return this feature's consumers for `db`, without a query. See `Worker` for `queues` and `largest_lease`."""
 
 
 def consumers_of(
@@ -92,4 +94,4 @@ def consumers_of(
 ) -> list[Consumer]:
     """Return all features' consumers for `db`. `queues` narrows them to these names."""
     features = (each for each in app._features if isinstance(each, ConsumerFeature))
-    return [each.consumer(app, db, queues, largest_lease=largest_lease) for each in features]
+    return [each for feature in features for each in feature.consumers(app, db, queues, largest_lease=largest_lease)]

@@ -10,9 +10,8 @@ import pytest
 from rowlock import JobGroup
 from rowlock.errors import NotFound
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.jobs.known_jobs import announce
-from rowlock.store.types.versions import JobVersion
+from rowlock.store.types.versions import JobVersion, KnownJob
 from rowlock.types import Explanation, Reason
 from support.cli import Result, commands
 from support.databases import Database

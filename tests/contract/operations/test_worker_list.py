@@ -9,10 +9,9 @@ import pytest
 
 from rowlock import App
 from rowlock.store.admin.explain import explain
-from rowlock.store.admin.runnable import KnownJob
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import end_leases
-from rowlock.store.types.versions import JobVersion
+from rowlock.store.types.versions import JobVersion, KnownJob
 from rowlock.store.workers import list_, write_alive
 from rowlock.types import Reason
 from rowlock.worker.maintenance import row_reporter

@@ -8,7 +8,7 @@ In the handler's task or thread, below `attempt/`, each question has one owner:
     turns.py        Which parallel step may run now?
     gate.py         May a step do new work, or must the attempt end first?
     order.py        Is the handler back where its earlier attempts were?
-    arguments.py    Which steps have their arguments compared? `digests.py` and `variables.py` read those.
+    arguments.py    Which steps have their arguments compared? `digests.py` reads those.
     loops.py        Does a loop's step now get another item?
     missed.py       Does the handler go on without a saved result, or without a patch?
     tasks.py        Can one of its tasks still come to a saved step?

@@ -1,37 +1,21 @@
 """Replay the blocked jobs that this application can now run."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, override
+from typing import Any, ClassVar, override
 
 from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
 
 from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.jobs.job_options import MAX_ATTEMPTS
-from rowlock.model.settings.settings import JobSettings
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import ChosenJob, Holders, Requeue, Requeued
 from rowlock.store.connections.database import Database
 from rowlock.store.jobs.transitions import UNBLOCK
-from rowlock.store.types.versions import JobVersion
+from rowlock.store.types.versions import JobVersion, KnownJob
 
 _CATEGORIES = (ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH, ErrorCategory.INVALID_POLICY)
-
-
-class KnownJob(NamedTuple):
-    """A job that this application declares. `names` has the job's name followed by its aliases."""
-
-    names: tuple[str, ...]
-    lease_ms: int | None
-    """The lease duration, which must exceed the job's timeout. None if that check doesn't apply."""
-    runs: bool = True
-    """Whether this application has the job's handler."""
-    timeout_max_ms: int = JobSettings().timeout_max_ms
-    schema: str | None = None
-    """The payload schema of the job's present signature."""
-    command: str | None = None
-    """The command of the job's host. None if Rowlock's own worker runs it."""
 
 
 type KnownVersions = Mapping[JobVersion, KnownJob]

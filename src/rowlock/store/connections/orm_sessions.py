@@ -4,6 +4,7 @@ import re
 from typing import Any
 from weakref import ref
 
+from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
 from sqlalchemy.orm import Session, scoped_session
 
@@ -47,6 +48,8 @@ class BySession[T]:
 
 def session_behind(given: Any) -> Session | None:
     """Return the sync session that a passed or bound object stands for here, if any. This creates no session."""
+    if isinstance(given, Connection):  # such as Django's, whose process needs no ORM
+        return None
     if is_scoped(given):
         try:
             given = given() if given.registry.has() else None

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rowlock.model.payload.fingerprint import without_marks
+from rowlock.model.settings.settings import JobSettings
 
 
 class JobVersion(NamedTuple):
@@ -46,3 +47,18 @@ class VersionSet:
 
     def __len__(self) -> int:
         return len(self.lease_ms)
+
+
+class KnownJob(NamedTuple):
+    """A job that this application declares. `names` has the job's name followed by its aliases."""
+
+    names: tuple[str, ...]
+    lease_ms: int | None
+    """The lease duration, which must exceed the job's timeout. None if that check doesn't apply."""
+    runs: bool = True
+    """Whether this application has the job's handler."""
+    timeout_max_ms: int = JobSettings().timeout_max_ms
+    schema: str | None = None
+    """The payload schema of the job's present signature."""
+    command: str | None = None
+    """The command of the job's host. None if Rowlock's own worker runs it."""

@@ -47,7 +47,7 @@ from rowlock.store import schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
 from rowlock.store.admin.replay import Purge, Replay
-from rowlock.store.admin.runnable import KnownJob, ReplayRunnable
+from rowlock.store.admin.runnable import ReplayRunnable
 from rowlock.store.admin.update import Prioritize, RunNow, Update
 from rowlock.store.connections import operation
 from rowlock.store.connections.database import Database as Store
@@ -62,7 +62,7 @@ from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.jobs.transitions import Transition
 from rowlock.store.types.claims import ClaimScope
 from rowlock.store.types.leases import LeaseRef
-from rowlock.store.types.versions import JobVersion, VersionSet
+from rowlock.store.types.versions import JobVersion, KnownJob, VersionSet
 from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, DEADLINE, MS, Model, Record
 from support.races import Blocker
