@@ -5,7 +5,6 @@ from typing import Any
 
 from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
-from rowlock.declare.source_check import user_modules
 from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.helpers.source_location import Site
 from rowlock.model.helpers.validation import pluralize
@@ -14,10 +13,11 @@ from rowlock.model.settings.settings import unread_file
 from rowlock.store.connections.database import Database
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
-from rowlock.worker.setup.app_view import AppView
 from rowlock.worker.setup.findings import Finding, handler_problems, not_configured
 from rowlock.worker.setup.lease_length import given_lease, is_strict
+lazy from rowlock.declare.source_check import user_modules
 lazy from rowlock.worker.dropped_isolation import declared_refusals
+lazy from rowlock.worker.setup.app_view import AppView
 
 
 def startup_findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:

@@ -10,16 +10,16 @@ from django.http import HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
 
-from rowlock.django.application import get_app
 from rowlock.django.models import Job
-from rowlock.django.task_job import django_time
 from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
-from rowlock.model.attempts.settlement import State
-from rowlock.model.helpers.validation import parsed_id
-from rowlock.store.admin.records import Page, state_with_warning
-from rowlock.store.connections.registry import current_or_main_schema
 from rowlock.web.notices import NOT_LOGGED_IN
+lazy from rowlock.django.application import get_app
+lazy from rowlock.django.task_job import django_time
+lazy from rowlock.model.attempts.settlement import State
+lazy from rowlock.model.helpers.validation import parsed_id
+lazy from rowlock.store.admin.records import Page, state_with_warning
+lazy from rowlock.store.connections.registry import current_or_main_schema
 
 PAGE_SIZE = 100
 FAILING = "failing"

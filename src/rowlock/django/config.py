@@ -11,9 +11,9 @@ from django.db import connections, router
 from django.utils.module_loading import import_string
 
 from rowlock.errors import SettingsError
-from rowlock.model.helpers.validation import did_you_mean
-from rowlock.model.settings.default_file import DEFAULT_FILE, LIKELY_FILES, noting_unread_file
-from rowlock.model.settings.settings import Settings, with_errors
+lazy from rowlock.model.helpers.validation import did_you_mean
+lazy from rowlock.model.settings.default_file import DEFAULT_FILE, LIKELY_FILES, noting_unread_file
+lazy from rowlock.model.settings.settings import Settings, with_errors
 
 DEFAULT_MAX_ATTEMPTS = 3
 DEFAULT_TIMEOUT_S = 3_600

@@ -9,10 +9,10 @@ import re
 from django.conf import settings
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
-from rowlock.app import App
-from rowlock.django.dialects import vendor_of
-from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import KitError
+lazy from rowlock.app import App
+lazy from rowlock.django.dialects import vendor_of
+lazy from rowlock.django.shared_database import SharedDatabase
 lazy from rowlock.testing import real_jobs
 
 _CLONE_NUMBER = re.compile(r"_\d+(?=(\.\w+)?$)")

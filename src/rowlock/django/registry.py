@@ -17,8 +17,8 @@ from django.tasks.exceptions import InvalidTask
 from django.utils.module_loading import module_has_submodule
 
 from rowlock.django.config import get_config
-from rowlock.model.helpers.lazy_objects import has_type
-from rowlock.model.messages.error_text import is_library
+lazy from rowlock.model.helpers.lazy_objects import has_type
+lazy from rowlock.model.messages.error_text import is_library
 
 tasks: dict[str, Any] = {}
 """Each task as it was declared, before any `using`."""

@@ -6,11 +6,11 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from rowlock.django import real_database
-from rowlock.django.application import get_app
 from rowlock.django.config import get_config, in_test_environment
-from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import DatabaseUnavailable, NotMigrated
-from rowlock.worker.runtime import modules
+lazy from rowlock.django.application import get_app
+lazy from rowlock.django.shared_database import SharedDatabase
+lazy from rowlock.worker.runtime import modules
 
 
 def install(_apps: object, schema_editor: Any) -> None:

@@ -19,10 +19,10 @@ from django.urls import NoReverseMatch, is_valid_path, reverse
 from django.utils.encoding import escape_uri_path
 from django.views.decorators.csrf import csrf_exempt
 
-from rowlock.django.application import get_app
-from rowlock.django.shared_database import request_loop
-from rowlock.model.admin.access import Access
 from rowlock.web.notices import NOT_LOGGED_IN_COOKIE, NOT_LOGGED_IN_MAX_AGE_S, NOTICE_COOKIE, page_of_form
+lazy from rowlock.django.application import get_app
+lazy from rowlock.django.shared_database import request_loop
+lazy from rowlock.model.admin.access import Access
 
 _ACCESS = "rowlock.access"
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime
 from typing import Any, override
 
 from sqlalchemy import DateTime, String
-from sqlalchemy.dialects import mysql
 from sqlalchemy.engine import Dialect
 from sqlalchemy.types import TypeDecorator, TypeEngine
+lazy from sqlalchemy.dialects import mysql
 
 LATEST = datetime(9000, 1, 1, tzinfo=UTC)
 """A decoder refuses later times if durations are added to them, because the sum could overflow."""

@@ -7,7 +7,7 @@ from rowlock.errors import StartRefused
 from rowlock.store.connections.database import RENEWAL_CONNECTIONS, Database
 from rowlock.worker.consumer import Consumer, consumers_of
 from rowlock.worker.registry import jobs_of, queues_of, slots_of
-from rowlock.worker.setup.app_view import AppView
+lazy from rowlock.worker.setup.app_view import AppView
 
 PER_DATABASE = 2
 """Connections per database, so that a claim and a settlement can run concurrently."""

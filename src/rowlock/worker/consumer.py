@@ -6,12 +6,12 @@ from typing import NamedTuple, Protocol
 
 from rowlock.store.connections.database import Database
 from rowlock.worker.feature import Feature
-from rowlock.worker.setup.app_view import AppView
 lazy from rowlock.worker.background_service import Service
 lazy from rowlock.worker.claim.fetcher import Fetcher
 lazy from rowlock.worker.claim.handler_connections import HandlerConnections
 lazy from rowlock.worker.lease_renewer import RenewalService
 lazy from rowlock.worker.monitoring.outage import ServiceHealth
+lazy from rowlock.worker.setup.app_view import AppView
 lazy from rowlock.worker.state.resources import WorkerResources
 
 # Behind an alias, a field's type isn't imported until somebody reads the annotation.

@@ -10,11 +10,11 @@ from heapq import merge
 from typing import Any, Literal, TypedDict
 
 from rowlock.errors import ArgumentError, DeclarationError
-from rowlock.features.schedules.cron import MINUTE, Cron
-from rowlock.features.schedules.every import EPOCH, Every
 from rowlock.model.helpers.durations import MILLISECOND, Duration
 from rowlock.model.helpers.validation import check_span, short_repr
 from rowlock.model.payload.parameters import Parameters
+lazy from rowlock.features.schedules.cron import MINUTE, Cron
+lazy from rowlock.features.schedules.every import EPOCH, Every
 
 CATCH_UP_MAX = timedelta(days=7)
 MAX_TRIGGERS = 100

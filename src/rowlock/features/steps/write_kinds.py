@@ -7,18 +7,18 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.engine import Connection
 
-from rowlock.features.steps.writes import Repeatable, once, writes_of
 from rowlock.model.attempts.settlement import State
 from rowlock.model.jobs.enqueue_options import NO_ID, Enqueued
 from rowlock.model.jobs.job import Call
 from rowlock.store import schema
-from rowlock.store.admin.bulk import BulkResult
-from rowlock.store.admin.records import Filter
 from rowlock.store.connections.database import Database
-from rowlock.store.jobs import transitions
 from rowlock.store.sql_context import database_now
 from rowlock.store.sql_text import as_str
 from rowlock.worker.attempts.stray_tasks import current
+lazy from rowlock.features.steps.writes import Repeatable, once, writes_of
+lazy from rowlock.store.admin.bulk import BulkResult
+lazy from rowlock.store.admin.records import Filter
+lazy from rowlock.store.jobs import transitions
 
 CLOCK_SLACK = timedelta(seconds=1)
 """How much the times of one signal may differ between the host and the database, through rounding and latency."""

@@ -7,8 +7,8 @@ from typing import cast
 from msgspec.structs import replace
 
 from rowlock.errors import SettingsError
-from rowlock.model.settings.reader import read_file
 from rowlock.model.settings.settings import Settings, UnreadFile, has_valid_form
+lazy from rowlock.model.settings.reader import read_file
 
 DEFAULT_FILE = "config/setting.json"
 """The file that `App` reads if it gets no settings. The path is relative to the working directory."""

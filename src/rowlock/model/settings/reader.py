@@ -21,8 +21,8 @@ from rowlock.errors import SettingsError
 from rowlock.model.helpers.durations import format_duration, lacks_unit, parse_duration, whole_ms
 from rowlock.model.helpers.introspection import evaluate_field
 from rowlock.model.helpers.validation import check_text, did_you_mean, plain_value
-from rowlock.model.settings.small_file import read_small_file
 from rowlock.model.settings.url import Url
+lazy from rowlock.model.settings.small_file import read_small_file
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_info = cache(type_info)

@@ -5,8 +5,8 @@ from typing import Any
 from weakref import ref
 
 from sqlalchemy import Connection
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
-from sqlalchemy.orm import Session, scoped_session
+lazy from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_session
+lazy from sqlalchemy.orm import Session, scoped_session
 
 _COMMENT = r"\s|--[^\n]*\n|/\*.*?\*/"
 _WRITE = re.compile(

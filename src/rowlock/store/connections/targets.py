@@ -7,8 +7,8 @@ from urllib.parse import unquote
 from sqlalchemy import Engine, make_url
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError
-from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import AssertionPool, StaticPool
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.model.messages.masking import is_secret_option

@@ -1,7 +1,7 @@
 """A tenant schema: an entry of `database.<name>.schemas`, which shares its parent database's connections."""
 
 from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncEngine
+lazy from sqlalchemy.ext.asyncio import AsyncEngine
 
 from rowlock.store.connections.database import Database, Use
 from rowlock.store.connections.loop_engine import LoopEngine

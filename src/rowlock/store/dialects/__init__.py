@@ -6,11 +6,11 @@ from sqlalchemy.engine import URL
 
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.dialects.citus.dialect import Citus
-from rowlock.store.dialects.mysql.dialect import MySQL
-from rowlock.store.dialects.mysql.mariadb import MariaDB
-from rowlock.store.dialects.postgresql.dialect import PostgreSQL
-from rowlock.store.dialects.sqlite.dialect import SQLite
+lazy from rowlock.store.dialects.citus.dialect import Citus
+lazy from rowlock.store.dialects.mysql.dialect import MySQL
+lazy from rowlock.store.dialects.mysql.mariadb import MariaDB
+lazy from rowlock.store.dialects.postgresql.dialect import PostgreSQL
+lazy from rowlock.store.dialects.sqlite.dialect import SQLite
 
 
 @cache

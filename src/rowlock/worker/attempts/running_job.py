@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-lazy from rowlock.model.attempts.context import Context, ContextBackend
-lazy from rowlock.store.connections.database import Database
-lazy from rowlock.store.connections.handler_pool import HandlerPool
-lazy from rowlock.store.connections.handler_transaction import HandlerTransaction
-lazy from rowlock.store.types.claims import Claimed
+from rowlock.model.attempts.context import Context, ContextBackend
+from rowlock.store.connections.database import Database
+from rowlock.store.connections.handler_pool import HandlerPool
+from rowlock.store.connections.handler_transaction import HandlerTransaction
+from rowlock.store.types.claims import Claimed
 
 
 class StepFlag(Enum):

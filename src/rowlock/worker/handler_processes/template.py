@@ -24,10 +24,9 @@ from typing import Any
 
 from rowlock.errors import StartRefused
 from rowlock.model.messages.log import log
-from rowlock.worker.handler_processes import fork_safety
+from rowlock.worker.handler_processes import child, fork_safety
 from rowlock.worker.runtime import modules
 from rowlock.worker.runtime.forks import close_in_forks, stop_closing_in_forks
-lazy from rowlock.worker.handler_processes import child
 
 REPLY_S = 10.0
 """How long the worker waits for an answer before it gives the template up. A fork takes milliseconds."""

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from rowlock.store.connections.database import Database
-from rowlock.worker.setup.lease_length import DeclaredHandler, lease_problem
+lazy from rowlock.worker.setup.lease_length import DeclaredHandler, lease_problem
 
 
 class Finding(NamedTuple):
