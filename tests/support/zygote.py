@@ -212,6 +212,7 @@ def _import_everything() -> None:
     )
     for name in names.split():
         importlib.import_module(name)
+    importlib.import_module("rowlock.worker.runtime.modules").load_all()
     gc.freeze()  # otherwise garbage collection makes each fork copy these pages
 
 

@@ -9,6 +9,7 @@ from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
 from django.tasks import TaskContext, TaskResultStatus, signals
 
+from rowlock.django import results
 from rowlock.django.config import get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
@@ -17,7 +18,6 @@ from rowlock.model.settings.settings import Settings
 from rowlock.worker.attempts.stray_tasks import current_context
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.events import Event, FollowUp
-lazy from rowlock.django import results
 lazy from rowlock.worker.runtime import this_process
 
 FINISHED = "task_finished"

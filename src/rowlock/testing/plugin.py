@@ -38,6 +38,14 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", MARKER)
 
 
+def pytest_collection_finish() -> None:
+    """Load the rest of Rowlock if the tests use it. A module that a test loads would keep that test's patches."""
+    if "rowlock.app" in sys.modules or "rowlock.django" in sys.modules:
+        from rowlock.worker.runtime import modules
+
+        modules.load_all()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail the test for unchecked handler failures. Raising in fixture teardown would report a pass plus an error."""

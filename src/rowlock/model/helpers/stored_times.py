@@ -6,7 +6,12 @@ from typing import Annotated, Any
 import msgspec
 
 StoredTime = Annotated[datetime, "UTC"]
-"""The annotation for such a time. msgspec resolves annotations late, when the name `datetime` may be replaced."""
+"""The annotation for such a time. msgspec resolves annotations late, when the name `datetime` may be replaced.
+
+A module that is loaded on first use can meet the same name. So this one is loaded with every job's declaration.
+"""
+AwareTime = Annotated[datetime, msgspec.Meta(tz=True)]
+"""The same, for a time that must have a zone."""
 
 
 def to_builtins(value: msgspec.Struct) -> Any:

@@ -13,11 +13,12 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal, InvalidOperation
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path, PurePath, PurePosixPath, PureWindowsPath
-from typing import Annotated, Any
+from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from rowlock.model.helpers.stored_times import AwareTime
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 from rowlock.model.payload.size_budget import SHORT_TEXT, spend
 
@@ -261,7 +262,6 @@ def _as_string(cls: type, name: str) -> tuple[str, Callable[[Any], Any], Callabl
     return name, encode, decode
 
 
-_AwareDatetime = Annotated[datetime, msgspec.Meta(tz=True)]
 _CODECS: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     bool: ("bool", _encode_bool, _decode_bool),
     int: ("int", _encode_int, _decode_int),
@@ -270,7 +270,7 @@ _CODECS: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     bytes: ("bytes", _encode_bytes, _decode_bytes),
     Decimal: ("decimal", _encode_decimal, _decode_decimal),
     UUID: ("uuid", _encode_uuid, _by_msgspec(UUID, "a UUID")),
-    datetime: ("datetime", _encode_datetime, _by_msgspec(_AwareDatetime, "an RFC 3339 date and time with an offset")),
+    datetime: ("datetime", _encode_datetime, _by_msgspec(AwareTime, "an RFC 3339 date and time with an offset")),
     date: ("date", _encode_date, _by_msgspec(date, "a date")),
     time: ("time", _encode_time, _by_msgspec(time, "a time")),
     timedelta: ("timedelta", _encode_timedelta, _by_msgspec(timedelta, "an ISO 8601 duration")),

@@ -246,12 +246,12 @@ def test_none_doesnt_hide_an_unknown_option() -> None:
 
 
 DJANGO_SCRIPT = """
-from rowlock.django.task import enqueue_options, task_options
+from rowlock.django.task import ENQUEUE_OPTIONS, TASK_OPTIONS
 from rowlock.features.schedules.calls import UNSUPPORTED_OPTIONS
 from support.call_options import FUTURE, PLAIN, SAMPLES, jobs_by_argument
 
 DJANGOS = {"queue": {"queue_name": "mail"}, "priority": {"priority": 100}, "run_at": {"run_after": FUTURE}}
-ALL_NONE = dict.fromkeys(enqueue_options())
+ALL_NONE = dict.fromkeys(ENQUEUE_OPTIONS)
 
 def declare(label, **options):
     def mail(name=PLAIN): ...
@@ -276,7 +276,7 @@ for name in sorted(SAMPLES.keys() - {"schema"}):  # Django has no tenant schemas
         app.enqueue_many([prepared.using(**given).prepare()])
     check(enqueued, name)
     check(prepared, name)
-    if name not in task_options() | {"queue", "priority"}:
+    if name not in TASK_OPTIONS | {"queue", "priority"}:
         continue
 
     options = {"key": "7"} if name == "key" else options  # a declared key is a template
