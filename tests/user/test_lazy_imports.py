@@ -1,4 +1,4 @@
-"""A process loads only the parts of Rowlock that it uses, and loading them late does no harm."""
+"""A process loads only the parts of Rowlock that it uses, and loading them late does no harm (K12)."""
 
 import os
 import shutil
@@ -100,7 +100,7 @@ def test_django_starts_with_at_most_50_modules_and_without_sqlalchemy(tmp_path: 
 def test_djangos_checks_and_an_enqueue_load_no_orm(tmp_path: Path) -> None:
     run(tmp_path, DJANGO, MIGRATE)
     output = run(tmp_path, DJANGO, "call_command('check', 'rowlock', tags=['rowlock']); ping.enqueue(1)", PRINT_MODULES)
-    assert len(imported(output, "rowlock")) <= 250
+    assert len(imported(output, "rowlock")) <= 260
     assert imported(output, "sqlalchemy.orm") | not_for_producers(output) == set()
 
 

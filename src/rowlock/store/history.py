@@ -201,7 +201,9 @@ def _starts(conn: Connection, db: SqlContext, period: Period) -> list[datetime]:
     return [last - n * period.width for n in reversed(range(period.buckets))]
 
 
-def _sums(starts: list[datetime], width: timedelta, queue: str | None, job: str | None, *, bins: bool) -> Select[Any]:
+def _sums(
+    starts: list[datetime], width: timedelta, queue: str | None, job: str | None, *, bins: bool
+) -> Select[*tuple[Any, ...]]:
     c = schema.history.c
     columns = COLUMNS if bins else _TOTALS
     names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]

@@ -2,6 +2,8 @@
 
 import os
 import threading
+from collections.abc import Callable
+from functools import cache, wraps
 
 
 class ProcessLock:
@@ -19,3 +21,16 @@ class ProcessLock:
 
     def __exit__(self, *_: object) -> None:
         self._locks[os.getpid()].release()
+
+
+def once(function: Callable[[], None]) -> Callable[[], None]:
+    """Let a function run only once in this process. Other threads that call it meanwhile wait for it."""
+    lock = ProcessLock()
+    cached = cache(function)
+
+    @wraps(function)
+    def call() -> None:
+        with lock:
+            cached()
+
+    return call

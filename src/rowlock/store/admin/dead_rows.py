@@ -116,7 +116,7 @@ class Reference(NamedTuple):
     """A table whose rows refer to those that an operator deletes, directly or along cascades."""
 
     table: TableName
-    keeps: Callable[[sa.Select[Any]], sa.ColumnElement[bool]] | None
+    keeps: Callable[[sa.Select[*tuple[Any, ...]]], sa.ColumnElement[bool]] | None
     """Takes a query for some rows, and returns the condition that such a row must stay.
 
     None if the key's ON DELETE action may run.

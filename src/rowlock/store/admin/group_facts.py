@@ -114,7 +114,7 @@ def _compare_errors(conn: Connection, db: SqlContext, groups: Sequence[FailureGr
     return {row.latest_id: row for row in fetch(conn, union_all(*parts))} if parts else {}
 
 
-def _comparison(db: SqlContext, state: State, groups: Sequence[FailureGroup]) -> Select[Any]:
+def _comparison(db: SqlContext, state: State, groups: Sequence[FailureGroup]) -> Select[*tuple[Any, ...]]:
     wanted: list[ColumnElement[Any]] = [
         _is_one_of(db, "job", {each.job for each in groups}),
         _is_one_of(db, "error_category", {each.category for each in groups}),

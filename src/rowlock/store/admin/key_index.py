@@ -13,7 +13,7 @@ _id: ColumnElement[int] = column("id", BigInteger)
 _key: ColumnElement[str] = column("key")
 
 
-def narrow(db: SqlContext, query: Select[Any], key: str) -> Select[Any]:
+def narrow(db: SqlContext, query: Select[*tuple[Any, ...]], key: str) -> Select[*tuple[Any, ...]]:
     """Return a query without a FROM clause as one of the jobs with this key."""
     hints = db.dialect.index_hints
     value = db.dialect.as_text(key)

@@ -7,11 +7,12 @@ the other functions. This uses Flask's signals instead of the extension, because
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 lazy import flask
+
+from rowlock.store.process_lock import once
 
 
 @dataclass(slots=True)
@@ -43,7 +44,7 @@ def watch() -> Ending | None:
     return _endings.setdefault(_context(), Ending(is_success=not in_request, defers_errors=in_request))
 
 
-@cache
+@once
 def _connect_signals() -> None:
     flask.request_finished.connect(_on_response)
     flask.appcontext_tearing_down.connect(_on_teardown)
