@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from rowlock import errors
-from rowlock.worker.runtime.exit_codes import describe_exit
+from rowlock.worker.runtime.liveness import describe_exit
 
 CLASSES = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
 SAMPLES: dict[type[Exception], Exception] = {

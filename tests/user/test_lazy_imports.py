@@ -269,6 +269,7 @@ def test_a_task_takes_the_options_of_a_job_and_of_an_enqueue(tmp_path: Path) -> 
 # --- an upgrade in place --------------------------------------------------------------------------------------
 
 FEATURES = """
+import sys
 from pathlib import Path
 from rowlock import Context
 
@@ -282,7 +283,7 @@ def parent(ctx: Context) -> None:
     ctx.child("child", child.prepare())
     ctx.step("others", use_others)
     ctx.sleep("pause", 0.01)
-    Path("done").touch()
+    Path("done").write_text(sys.modules["rowlock"].__file__)
 
 def use_others() -> None:
     app.jobs.cancel(child.using(key="later", debounce="1h").enqueue().id)
@@ -315,7 +316,7 @@ def upgrade_and_finish(worker: Worker, installed: Path, enqueue: object, done: P
     finally:
         worker.reap()
         print(worker.stderr)
-    assert done.exists()
+    assert done.read_text() == str(installed / "__init__.py")
     assert "after the upgrade" not in worker.stderr
 
 

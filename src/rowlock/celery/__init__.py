@@ -3,10 +3,10 @@
 `adapter.py` explains the design.
 """
 
-lazy from celery import Celery
+from celery import Celery
 
+from rowlock import App
 from rowlock.celery.adapter import Adapter
-lazy from rowlock import App
 
 __all__ = ["attach"]
 

@@ -47,16 +47,16 @@ _earlier_seconds: set[int] = set()
 
 
 def process_age_s() -> float:
-    """Return the seconds since this process imported Rowlock. A frozen clock doesn't change them."""
+    """Return the seconds since this process loaded the store. A frozen clock doesn't change them."""
     return monotonic() - _STARTED_S
 
 
-def _record(time: datetime) -> None:
+def _record(at: datetime) -> None:
     """Remember a clock's time, if it is before the start."""
-    if time < _STARTED_AT:
-        _earlier_seconds.add(int(time.timestamp()))
+    if at < _STARTED_AT:
+        _earlier_seconds.add(int(at.timestamp()))
 
 
-def was_set_back_to(time: datetime) -> bool:
+def was_set_back_to(at: datetime) -> bool:
     """Return whether a clock of this process was set back to this second."""
-    return int(time.timestamp()) in _earlier_seconds
+    return int(at.timestamp()) in _earlier_seconds

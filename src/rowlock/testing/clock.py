@@ -86,7 +86,6 @@ def _check_aware(now: object) -> datetime:
         raise ArgumentError(f"`now` must be an aware datetime or return one, not {type(now).__name__}.")
     if now.utcoffset() is None:
         raise ArgumentError(
-            f"now={now!r} has no time zone. Pass an aware datetime, for example datetime(2027, 1, 1, "
-            "tzinfo=timezone.utc)."
+            f"now={now!r} has no time zone. Pass an aware datetime, for example datetime(2027, 1, 1, tzinfo=UTC)."
         )
     return now.astimezone(UTC)

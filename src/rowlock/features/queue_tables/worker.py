@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.sql.sqlite_advisory_lock import LocalKeys, Pr
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
-from rowlock.store.driver.connection_health import Throttling
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.protocols import ClaimRequest
 from rowlock.store.types.leases import MovedJob
 from rowlock.worker.attempts.attempt import Attempt

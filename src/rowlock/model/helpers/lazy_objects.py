@@ -1,6 +1,7 @@
 """Look at a user's modules without evaluating the lazy objects in them, which may run a query or an import.
 
-A class's name can come from the database, and must not choose code to run. So it loads only what the program imports.
+A class's name can come from the database, and must not choose code to run. So `load_lazy_imports` loads only
+what the program itself has declared.
 """
 
 import importlib

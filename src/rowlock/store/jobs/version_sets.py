@@ -7,7 +7,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.helpers.batched import batched
 from rowlock.store import schema
-from rowlock.store.driver.connection_health import Throttling
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.sql_context import SqlContext, database_now
 from rowlock.store.sql_text import as_str
 from rowlock.store.types.versions import VersionSet

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.store.clock import monotonic
 from rowlock.store.connections.query_priority import QueryPriority
-from rowlock.store.driver.connection_health import Throttling
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.protocols import LeaseSource
 from rowlock.store.types.claims import Claimed, ClaimTicket
 from rowlock.store.types.leases import LeaseRef

@@ -1,7 +1,7 @@
 """End the database sessions that silent workers have left behind, where the server's own limits miss them."""
 
 from rowlock.model.messages.log import log
-from rowlock.store.driver.connection_health import Throttling
+from rowlock.store.driver.round_trip import Throttling
 from rowlock.store.driver_errors import is_outage
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import describe_error

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.util import await_only
 
 from rowlock import App
 from rowlock.store.connections import operation
+from rowlock.store.jobs import enqueue
 from support.story import Table
 
 request: ContextVar[str] = ContextVar("request")
@@ -34,13 +36,13 @@ async def test_hooks_share_the_callers_context_variables_and_task(app: App) -> N
         seen.append((request.get(), asyncio.current_task()))
         request.set(f"{request.get()}, after the hook")
 
-    async def enqueue(name: str) -> tuple[str, Any]:
+    async def send(name: str) -> tuple[str, Any]:
         request.set(name)
         await job.aenqueue()
         assert request.get() == f"{name}, after the hook"
         return name, asyncio.current_task()
 
-    assert set(await asyncio.gather(enqueue("ann"), enqueue("bob"))) == set(seen)
+    assert set(await asyncio.gather(send("ann"), send("bob"))) == set(seen)
     await app.aclose()
 
 
@@ -87,4 +89,28 @@ async def test_a_cancellation_at_any_call_leaves_all_jobs_or_none(
             assert len(Table(engine).rows()) == 3
     assert point >= 2
     assert len(Table(engine).rows()) == 6
+    await app.aclose()
+
+
+@pytest.mark.databases("sqlite", reason="E2: the subject is the coroutine")
+async def test_a_closed_coroutine_waits_for_no_clean_up(
+    app: App, async_engine: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: E2
+    """Python closes the coroutine of a task that is dropped. Another `await` would raise RuntimeError."""
+    calls = [declare(app, name).prepare() for name in "ab"]
+    await app.aenqueue_many(calls)
+    is_inserting = asyncio.Event()
+
+    def insert_forever(*_: object) -> None:
+        is_inserting.set()
+        await_only(asyncio.Event().wait())
+
+    monkeypatch.setattr(enqueue._Plan, "insert_mixed", insert_forever)
+    async with async_engine() as engine, engine.begin() as conn:
+        call = app.aenqueue_many(calls, connection=conn)
+        task = asyncio.create_task(call)
+        await is_inserting.wait()
+        call.close()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
     await app.aclose()

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup
 from rowlock.errors import ArgumentError
-from rowlock.features.progress.feature import _latest
+from rowlock.features.progress.sql import of
 from rowlock.model.attempts.attachments import Attachment
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
@@ -26,7 +26,7 @@ from support.waiting import wait_until_async
 
 
 def of_record(table: JobTable, id_: int) -> Progress | None:
-    return table.db.run(lambda conn, _db: _latest(conn, [id_]).get(id_))
+    return table.db.run(lambda conn, _db: of(conn, [id_]).get(id_))
 
 
 def test_only_the_last_attempt_counts(frozen_table: JobTable) -> None:
@@ -71,7 +71,7 @@ def test_lists_show_the_progress_of_running_jobs(
     (tmp_path / "reports.py").write_text(f"from rowlock import App\napp = App({database_url!r})")
     monkeypatch.chdir(tmp_path)
     with commands(capsys, tmp_path) as cli:
-        assert "running (3 _latest 10)" in cli("jobs", "list", "reports:app").out
+        assert "running (3 of 10)" in cli("jobs", "list", "reports:app").out
         assert [job["progress"]["done"] for job in cli("jobs", "list", "reports:app", "--json").json["items"]] == [
             4_711,
             3,
