@@ -204,6 +204,23 @@ def test_modules_that_load_under_frozen_time_work_afterwards(tmp_path: Path) -> 
 
 
 @pytest.mark.rest
+@pytest.mark.parametrize("program", [PRODUCER, DJANGO], ids=["plain", "django"])
+def test_frozen_time_loads_no_optional_library(tmp_path: Path, program: str) -> None:
+    """freezegun resolves every lazy import. psycopg and pydantic would then keep its class for `datetime`."""
+    freeze = """
+        from freezegun import freeze_time
+        from rowlock.worker.runtime.modules import load_all
+
+        load_all()
+        for _ in range(3):  # each freeze reads the modules that the one before has loaded
+            with freeze_time("2020-01-01"):
+                pass
+    """
+    optional = ("psycopg", "asyncpg", "pydantic", "starlette", "flask", "redis", "uv", "filelock")
+    assert imported(run(tmp_path, program, freeze, PRINT_MODULES), *optional) == set()
+
+
+@pytest.mark.rest
 def test_a_patch_of_one_test_stays_in_no_module(tmp_path: Path) -> None:
     tests = """
         import sys

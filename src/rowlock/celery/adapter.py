@@ -20,8 +20,6 @@ from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from celery import Celery, _state, signals
-lazy import django
-lazy from django.apps import apps
 
 import rowlock
 import rowlock.django
@@ -189,5 +187,8 @@ def _import_tasks(celery: Any) -> None:
 
 def _set_up_django() -> None:
     """Load Django's applications if nobody has begun to, as in Celery's command line."""
+    import django  # noqa: PLC0415
+    from django.apps import apps  # noqa: PLC0415
+
     if not apps.loading:
         django.setup()

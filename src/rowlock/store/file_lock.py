@@ -8,8 +8,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 lazy import fcntl
 
-lazy from filelock import lock_descriptor
-
 _held: set[FileLock] = set()
 
 
@@ -18,6 +16,8 @@ def try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except ImportError:  # Windows
+        from filelock import lock_descriptor  # noqa: PLC0415
+
         return lock_descriptor(descriptor, blocking=False)
     except BlockingIOError:
         return False

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import msgspec
-lazy from pydantic import TypeAdapter, ValidationError
 
 from rowlock.model.payload.annotations import FieldPath
 from rowlock.model.payload.shape import Shape, TypeMismatch
@@ -71,6 +70,8 @@ def constrained_shape(tp: Any, inner: Shape, place: FieldPath) -> Shape:
 
 
 def _validated(adapter: Any, value: Any, rule: str) -> Any:
+    from pydantic import ValidationError  # noqa: PLC0415
+
     try:
         return adapter.validate_python(value)
     except ValidationError as error:  # report only the error code, because pydantic's message contains the value
@@ -79,6 +80,8 @@ def _validated(adapter: Any, value: Any, rule: str) -> Any:
 
 def _adapter(tp: Any, place: FieldPath) -> Any:
     try:
+        from pydantic import TypeAdapter  # noqa: PLC0415
+
         return TypeAdapter[Any](tp)
     except (ImportError, TypeError, RuntimeError) as error:
         raise place.error(f"pydantic can't validate this type: {error}") from error

@@ -7,10 +7,8 @@ the other functions. This uses Flask's signals instead of the extension, because
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 from weakref import WeakKeyDictionary
-
-lazy import flask
 
 from rowlock.store.process_lock import once
 
@@ -33,7 +31,8 @@ _torn_down: ContextVar[Ending | None] = ContextVar("rowlock_torn_down", default=
 
 def watch() -> Ending | None:
     """Watch the current application context, and return its ending. Return None outside of a context."""
-    if "flask" not in sys.modules or not flask.has_app_context():
+    flask = sys.modules.get("flask")
+    if flask is None or not flask.has_app_context():
         return None
     _connect_signals()
     # No signal comes before the teardown functions. The last of them runs first.
@@ -46,6 +45,7 @@ def watch() -> Ending | None:
 
 @once
 def _connect_signals() -> None:
+    flask = sys.modules["flask"]
     flask.request_finished.connect(_on_response)
     flask.appcontext_tearing_down.connect(_on_teardown)
     flask.appcontext_popped.connect(_on_popped)
@@ -56,21 +56,21 @@ def _before_teardown(_error: BaseException | None) -> None:
 
 
 def _context() -> object:
-    return cast("Any", flask.g)._get_current_object()  # noqa: SLF001 - Flask's API
+    return sys.modules["flask"].g._get_current_object()  # noqa: SLF001 - Flask's API
 
 
-def _on_response(_app: flask.Flask, response: flask.Response, **_: object) -> None:
+def _on_response(_app: object, response: Any, **_: object) -> None:
     if ending := _endings.get(_context()):
         ending.response = response
         ending.is_success = response.status_code < 400
 
 
-def _on_teardown(_app: flask.Flask, exc: BaseException | None = None, **_: object) -> None:
+def _on_teardown(_app: object, exc: BaseException | None = None, **_: object) -> None:
     ending = _endings.pop(_context(), None)
     _torn_down.set(ending if exc is None else None)
 
 
-def _on_popped(_app: flask.Flask, **_: object) -> None:
+def _on_popped(_app: object, **_: object) -> None:
     ending = _torn_down.get()
     _torn_down.set(None)
     if ending and ending.failure and ending.is_success and sys.exception() is None:

@@ -46,6 +46,28 @@ async def test_hooks_share_the_callers_context_variables_and_task(app: App) -> N
     await app.aclose()
 
 
+@pytest.mark.parametrize("kind", ["before_enqueue", "enqueued", "progress"])
+async def test_a_hook_can_start_an_eager_task_that_enqueues(
+    app: App, engine: sa.Engine, kind: str
+) -> None:  # contract: E2
+    order, audit, tasks = declare(app, "order"), declare(app, "audit"), []
+    is_first = iter([True])
+
+    def hook(*_: object) -> None:
+        if next(is_first, False):
+            tasks.append(asyncio.create_task(audit.using(detached=True).aenqueue(), eager_start=True))
+
+    if kind == "before_enqueue":
+        app.before_enqueue(hook)
+    elif kind == "enqueued":
+        app.on("enqueued")(hook)
+    assert (await order.aenqueue()).created
+    assert (await app.jobs.acancel(job="order", progress=hook)).count == 1
+    assert (await tasks[0]).created
+    assert len(Table(engine).rows()) == 2
+    await app.aclose()
+
+
 async def test_a_task_that_a_hook_starts_keeps_no_connection_alive(app: App, async_engine: Any) -> None:  # contract: E2
     job, tasks = declare(app, "a"), []
     app.on("enqueued")(lambda _event: tasks.append(asyncio.create_task(asyncio.Event().wait())))

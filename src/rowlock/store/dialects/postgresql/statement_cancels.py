@@ -12,8 +12,6 @@ from asyncio import CancelledError
 from functools import cache, partial
 from typing import Any
 
-lazy import psycopg
-
 
 def allow(connection: Any, *, allowed: bool) -> None:
     """Turn the cancel requests of a DBAPI connection off, or on again. A repeated call changes nothing.
@@ -37,6 +35,8 @@ def would_block(connection: Any) -> bool:
     raw = getattr(connection, "driver_connection", connection)
     if not hasattr(raw, "_try_cancel"):  # not psycopg
         return False
+    import psycopg  # noqa: PLC0415
+
     return not psycopg.capabilities.has_cancel_safe()
 
 
