@@ -295,9 +295,13 @@ def child(ctx: Context) -> None:
     ctx.step("first", int)
     ctx.progress(1, 1)
 
+@app.job(name="transactional", max_attempts=1, timeout=60, transactional=True)
+def transactional() -> None: ...
+
 @app.job(name="parent", max_attempts=1, timeout=60)
 def parent(ctx: Context) -> None:
     ctx.child("child", child.prepare())
+    ctx.child("transactional", transactional.prepare())
     ctx.step("others", use_others)
     ctx.sleep("pause", 0.01)
     Path("done").write_text(sys.modules["rowlock"].__file__)
