@@ -442,7 +442,9 @@ def test_an_import_failure_in_the_process_is_reported(kill_kit: Any, engine: sa.
     kit = kill_kit(
         HEAD
         + """
-if "rowlock.worker.handler_processes.child" in sys.modules:
+from rowlock.worker.runtime.this_process import is_handler_process
+
+if is_handler_process():
     raise RuntimeError("not here")
 
 @jobs.job(name="work", max_attempts=1, timeout=30, executor="process")
