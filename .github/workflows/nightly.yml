@@ -53,7 +53,6 @@ jobs:
           - mysql=8.0.19
           - mysql=8.4
           - mysql=9.6
-          - celery=5.3.6
           - celery=5.6
           - celery=5.7
           - alembic=1.13.0

@@ -29,7 +29,6 @@ class Shop:
 
     def worker(self, **options: Any) -> AbstractContextManager[Any]:
         """Run Celery's test worker during a block. Without an event loop it stops sooner."""
-        self.celery.conf.broker_connection_retry_on_startup = True  # Celery 5.3 warns without it
         return start_worker(self.celery, **{**WORKER, **options})
 
     def jobs(self, **filter: Any) -> list[JobRecord]:

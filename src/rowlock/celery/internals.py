@@ -20,7 +20,7 @@ INTERNALS = {
     "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",
     "celery.app.base:Celery": "_fixups _get_backend _pool control control_cls connection_for_read connection_for_write"
     " producer_or_acquire send_task",
-    "celery.app.trace": "build_tracer",
+    "celery.app.trace": "build_tracer get_actual_ignore_result",  # the latter lets a chord's member store its result
     "celery.backends.base:BaseBackend": "apply_chord iter_native mark_as_done on_chord_part_return wait_for_pending",
     "celery.canvas:Signature": "apply_async delay",  # the publisher looks for these on the stack
     "celery.concurrency.prefork:TaskPool": "_pool apply_async flush",
