@@ -99,3 +99,9 @@ def test_the_newest_tested_version_is_that_of_the_matrix_and_the_docs() -> None:
     version = ".".join(map(str, internals.TESTED))
     assert f"tested up to Celery {version}" in (ROOT / "docs/guides/switch/from-celery.md").read_text()
     assert f"newer than {version}" in (ROOT / "docs/is-it-for-me/stability.md").read_text()
+
+
+def test_an_old_celery_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("celery.VERSION", (5, 6, 2, "", ""))
+    with pytest.raises(DeclarationError, match=r"needs Celery 5\.6\.3"):
+        internals.require()

@@ -10,6 +10,8 @@ import celery
 from rowlock.adapters import log
 from rowlock.errors import DeclarationError
 
+OLDEST = (5, 6, 3)
+"""An older Celery ignores a message's own `ignore_result`, so a chord could wait forever."""
 TESTED = (5, 7)
 """The newest Celery that the adapter is tested with."""
 INTERNALS = {
@@ -20,7 +22,7 @@ INTERNALS = {
     "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",
     "celery.app.base:Celery": "_fixups _get_backend _pool control control_cls connection_for_read connection_for_write"
     " producer_or_acquire send_task",
-    "celery.app.trace": "build_tracer get_actual_ignore_result",  # the latter lets a chord's member store its result
+    "celery.app.trace": "build_tracer",
     "celery.backends.base:BaseBackend": "apply_chord iter_native mark_as_done on_chord_part_return wait_for_pending",
     "celery.canvas:Signature": "apply_async delay",  # the publisher looks for these on the stack
     "celery.concurrency.prefork:TaskPool": "_pool apply_async flush",
@@ -36,7 +38,9 @@ INTERNALS = {
 
 
 def require() -> None:
-    """Raise DeclarationError if one of the `INTERNALS` is missing."""
+    """Raise DeclarationError if Celery is too old, or one of the `INTERNALS` is missing."""
+    if celery.VERSION[:3] < OLDEST:
+        raise DeclarationError(f"Rowlock needs Celery 5.6.3 or newer, but this is {celery.__version__}. Upgrade it.")
     for owner, names in INTERNALS.items():
         if missing := next((name for name in names.split() if not _has(owner, name)), None):
             raise DeclarationError(
