@@ -2,6 +2,7 @@
 
 import re
 
+import celery
 import pytest
 import sqlalchemy as sa
 from celery import chord, group
@@ -229,6 +230,9 @@ def test_the_status_reports_only_a_chord_that_cant_end(shop: Shop, kit):
 )
 def test_a_chord_ends_although_a_member_ignores_its_result(shop: Shop, kit, place: str, fails: bool):
     # contract: Y2
+    if fails and place.startswith("nested") and celery.VERSION < (5, 7):
+        pytest.skip("Celery 5.6 passes no failure on to a chord inside a chain, whatever the results")
+
     @shop.task()
     def count(*_):
         return 1

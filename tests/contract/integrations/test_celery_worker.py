@@ -199,7 +199,8 @@ def test_a_chord_in_redis_gets_its_body_after_such_an_outage(shop: Shop, monkeyp
                 shop.app.jobs.replay(job.id)
             shop.idle()
     assert bool(dead) == (dialect == "sqlite" and not acks_late)
-    assert ran == ["first"] * (2 if acks_late or dead else 1) + ["follow-up"]
+    # Celery 5.6 counts the member when it reports the crash, so the body can run before the replay.
+    assert (sorted(ran) if dead else ran) == ["first"] * (2 if acks_late or dead else 1) + ["follow-up"]
 
 
 @on_two
