@@ -25,7 +25,7 @@ def for_pypi(readme: str, urls: Mapping[str, str], tag: str) -> str:
         if path is None:
             return found[0]
         if site is not None and (page := _PAGE.fullmatch(path)):
-            folder = "" if page["name"] == "index" else f"{page['name']}/"
+            folder = re.sub(r"(^|/)index/$", r"\1", f"{page['name']}/")
             return f"[{text}]({site.rstrip('/')}/{folder}{page['anchor'] or ''})"
         if repository is None:
             return "" if image else text
