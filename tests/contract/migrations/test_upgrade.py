@@ -19,6 +19,8 @@ from rowlock.testing import TestApp
 from upgrade import program
 from upgrade.formats import CHECKSUMS, KINDS, Format
 
+pytestmark = pytest.mark.citus
+
 FORMATS = [Format(migration) for migration in CHECKSUMS]
 every_format = pytest.mark.parametrize("stored", FORMATS, ids=CHECKSUMS)
 ADVICE = "Stored formats never change. Add a migration, as contributing/tables.md describes."

@@ -27,7 +27,7 @@ from support.forks import KILLED, die_after, ended, forked
 from support.statements import all_statements
 from support.waiting import BOUND, wait_until
 
-pytestmark = [pytest.mark.rest, pytest.mark.new_database]
+pytestmark = [pytest.mark.rest, pytest.mark.new_database, pytest.mark.citus]
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no table locks")
 Cli = Callable[..., Result]
 JOB = "rowlock_job"

@@ -10,6 +10,8 @@ from rowlock import App
 from rowlock.errors import ArgumentError, NotFound
 from support.jobtable import JobTable
 
+pytestmark = pytest.mark.citus
+
 ENDED = ("succeeded", "dead", "blocked", "cancelled")
 
 

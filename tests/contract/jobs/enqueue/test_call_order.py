@@ -18,7 +18,7 @@ from support.call_options import FUTURE, SAMPLES
 from support.databases import Database
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.sql
+pytestmark = [pytest.mark.sql, pytest.mark.citus]
 PAGES = list(range(1, 13))
 SHAPES = ["keys", "jobs", "keys and jobs", "some keys"]
 shapes = pytest.mark.parametrize("shape", SHAPES)

@@ -16,7 +16,7 @@ from rowlock.errors import InvalidState
 from rowlock.store import schema
 from rowlock.testing import TestApp
 
-pytestmark = pytest.mark.sql
+pytestmark = [pytest.mark.sql, pytest.mark.citus]
 LATER = datetime(2090, 1, 1, tzinfo=UTC)
 
 

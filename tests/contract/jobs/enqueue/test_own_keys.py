@@ -10,7 +10,7 @@ from rowlock import App, JobGroup
 from rowlock.errors import DatabaseBusy
 from support.databases import Database
 
-pytestmark = [pytest.mark.sql("mariadb", "mysql"), pytest.mark.rest]
+pytestmark = [pytest.mark.sql("mariadb", "mysql"), pytest.mark.rest, pytest.mark.citus]
 on_servers = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer")
 
 jobs = JobGroup()
