@@ -202,9 +202,9 @@ def test_the_readme_works_from_a_wheel_with_a_password_and_after_a_restart(
         people.append(person := Newcomer([folder / "README.md"], venv / "bin", folder))
         person.types("def send_invoice(")
         person.types("rowlock run shop:app")
-        person.types("session.add(Order(id=7))")
+        person.types("session.add(order)")
         person.types("python buy.py")
-        person.sees("invoice for order 7")
+        person.sees("invoice for order 1")
 
         server.restart()
         # Another user enqueues: a login as the worker's user would fill MySQL's login cache for the worker.
@@ -222,7 +222,9 @@ def test_every_block_of_the_readme_runs_as_written(people: list[Newcomer], tmp_p
     *first, mailer, settings, tasks, workflow, enqueue = person.blocks
     for block in first:
         person.does(block)
-    person.sees("invoice for order 7")
+    person.sees("invoice for order 1")
+    person.types("python buy.py")
+    person.sees("invoice for order 2")
     assert person.ends(signal.SIGTERM) == 0
 
     person.does(mailer)
