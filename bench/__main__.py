@@ -137,7 +137,7 @@ def _contenders(kinds: list[str], libraries: list[str]) -> list[tuple[str, str]]
             pairs.append((peer, kind))
         else:
             print(
-                f"{peer}: left out, it needs its package and {kind}; see docs/is-it-for-me/performance.md",
+                f"{peer}: left out, it needs its package and {kind}; see contributing/performance.md",
                 file=sys.stderr,
             )
     return pairs
