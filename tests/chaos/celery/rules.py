@@ -102,6 +102,7 @@ def no_task_is_lost(story: Story) -> Findings:
 
 def deaths_have_a_cause(story: Story) -> Findings:
     """A job is dead only after a kill, an outage or a stall that has reached it, and it says why"""
+    # A broken connection doesn't explain the death of a task that never started.
     for name, jobs in list(story.jobs.items()):
         for retries, job in enumerate(jobs):
             if job["state"] != "dead":

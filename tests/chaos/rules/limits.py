@@ -19,6 +19,7 @@ def locks(h: History) -> Cases:
 @rule("ordered jobs that had to wait for an older one", minimum=3, under_fault=1)
 def ordered_locks(h: History) -> Cases:
     """No ordered job was claimed before the older ones with its lock had ended"""
+    # A job is older if it came earlier in the same enqueue, or had committed before that enqueue began.
     # A replayed job has ended more than once, and the tables have only its last end.
     ordered = [each for each in h.committed_jobs() if h.option(each[0], "ordered") and not h.requeues[each[0].id]]
     for line in group(ordered, lambda each: h.option(each[0], "lock").format(**vars(each[0]))).values():

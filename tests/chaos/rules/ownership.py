@@ -224,6 +224,7 @@ def quiet(h: History) -> Cases:
 @rule("lost replies to a claim, without another fault or a stall", minimum=1, under_fault=1)
 def lost_claims(h: History) -> Cases:
     """A claim whose reply was lost cost no attempt, if its worker could connect again"""
+    # A broken connection is no excuse. A stall or another fault within a lease of the claim is.
     lease = h.setup.lease
     for job in h.jobs.values():
         for each in h.failed_attempts[job.id]:

@@ -161,6 +161,7 @@ def renamed_steps(h: History) -> Cases:
 @rule("sagas with a deadline", minimum=2, under_fault=1)
 def saga_deadlines(h: History) -> Cases:
     """A deadline ended no saga early or while it waited for a person, and no step began after it"""
+    # A saga that has waited for a person gets its full time again, counted from its replay.
     for saga, _ in _families(h):
         if saga.job.error_category == "missed_deadline":
             since = saga.first("replay" if saga.events["halted"] else "deadline")
