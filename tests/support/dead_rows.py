@@ -25,6 +25,8 @@ class Mail(Queue):
             place, {}
         )
         self.broken: set[str] = set()
+        self.errors: dict[str, Exception] = {}
+        """What the handler raises for a broken body, instead of `ConnectionError`."""
         self.runs: list[tuple[str, int]] = []
         dead_letter = {"table": {"dead_letter": self.dead_table}, "group": {"group": "new", "dead_letter": "failed"}}
 
@@ -32,7 +34,7 @@ class Mail(Queue):
         async def send(body: str, ctx: Context) -> None:
             self.runs.append((body, ctx.attempt))
             if body in self.broken:
-                raise ConnectionError
+                raise self.errors.get(body, ConnectionError)
 
     def add_dead(self, *bodies: str, **columns: Any) -> list[Any]:
         return self.add(*bodies, table=self.dead_table, **self._dead | columns)
@@ -57,9 +59,9 @@ def audited(live: Live) -> list[tuple[Any, ...]]:
     return [(each.action, each.count, each.by, each.detail) for each in reversed(live.app.audit.list().items)]
 
 
-def without_a_key(live: Live) -> tuple[Queue, sa.Table]:
+def without_a_key(live: Live, *roles: str, **options: Any) -> tuple[Queue, sa.Table]:
     """Return a subscription's table, and its dead-letter table, which can have an id several times."""
-    mail = Queue(live, "lease", "attempt")
+    mail = Queue(live, "lease", "attempt", *roles, **options)
     columns = [sa.Column(each.name, each.type) for each in mail.table.c]
     letters = mail.make(sa.Table("failed_mail", mail.metadata, *columns, sa.Column("note", sa.Text)))
 

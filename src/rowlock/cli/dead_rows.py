@@ -2,10 +2,9 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
-from functools import partial
+from dataclasses import asdict
 from shlex import quote
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,16 +15,22 @@ from rowlock.cli.jobs import After, Limit
 from rowlock.cli.lookup import load_app
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.helpers.validation import MAX_ID, pluralize
-lazy from rowlock.store.admin.dead_rows import RowsResult, id_text, skip_notices, sum_row_results
+lazy from rowlock.admin.dead_rows import PARTICIPLES, RowChange
+lazy from rowlock.store.admin.audit import Action
+lazy from rowlock.store.admin.dead_rows import RowsResult, id_text
 
 Name = Annotated[
     str,
     typer.Argument(metavar="QUEUE", description="The subscription's name, as in `queues list`.", show_default=False),
 ]
-Payload = Annotated[bool, typer.Option("--payload", description="Show the payloads, too. They may contain secrets.")]
+Payload = Annotated[bool, typer.Option("--payload", description="Show the whole payloads. They may contain secrets.")]
 Ids = Annotated[
     list[str] | None,
     typer.Option("--id", metavar="ID", description="Only the row with this id. Can be repeated.", show_default=False),
+]
+Error = Annotated[
+    str | None,
+    typer.Option("--error", metavar="TEXT", description="Only rows whose error contains this.", show_default=False),
 ]
 MaxOption = Annotated[
     int | None,
@@ -43,11 +48,12 @@ def dead(
     app: Application = None,
     limit: Limit = 50,
     after: After = None,
+    error: Error = None,
     payload: Payload = False,
     database: DatabaseOption = None,
     json: Json = False,
 ) -> None:
-    """List the dead rows of a queue table, by id and in pages. The workers' logs have their errors.
+    """List the dead rows of a queue table, by id and in pages. With the role error=, it says why they died.
 
     \b
     Examples:
@@ -55,29 +61,37 @@ def dead(
       rowlock queues dead print_order/poster --payload --json
     """
     with closing(load_app(app)) as loaded_app:
-        page = loaded_app.queues.dead_rows(name, limit=limit, after=after, payloads=payload, database=database)
+        page = loaded_app.queues.dead_rows(
+            name, limit=limit, after=after, error=error, payloads=payload, database=database
+        )
     cursor = None if page.next is None else id_text(page.next)
     if json:
-        items = [{"id": id_text(row.id), "run_at": row.run_at, "payload": row.payload} for row in page.items]
-        output.document({"items": items, "next": cursor, "table": page.table, "warning": page.warning})
+        items = [asdict(row) | {"id": id_text(row.id)} for row in page.items]
+        about = {"total": page.total, "table": page.table, "warning": page.warning}
+        output.document({"items": items, "next": cursor, **about})
         return
     if page and page.warning:
         output.note(page.warning)
-    columns = ("id", "last due", "payload") if payload else ("id", "last due")
-    rows = [(id_text(row.id), output.instant(row.run_at), row.payload or "") for row in page.items]
-    output.table(columns, [row[: len(columns)] for row in rows])
+    columns = {"id": [id_text(row.id) for row in page.items]}
+    columns["last due"] = [output.instant(row.run_at) for row in page.items]
+    if any(row.error for row in page.items):
+        columns["error"] = [row.error or "" for row in page.items]
+    if payload:
+        columns["payload"] = [row.payload or "" for row in page.items]
+    output.table(list(columns), list(zip(*columns.values(), strict=True)))
     if cursor is not None:
-        output.note(f"There are more. To continue, add --after {quote(cursor)}")
+        output.note(f"There are {page.total:,} in all. To continue, add --after {quote(cursor)}")
 
 
-def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. Its messages use `participle`, such as "replayed"."""
+def _build_command(verb: str, help: str) -> Callable[..., None]:
+    """Create the command for `verb`."""
 
     @exit_on_error
     def change(
         name: Name,
         app: Application = None,
         ids: Ids = None,
+        error: Error = None,
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
@@ -85,18 +99,15 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
         yes: Yes = False,
         json: Json = False,
     ) -> None:
-        selection: dict[str, Any] = {"ids": ids} if ids else {}
         with closing(load_app(app)) as loaded_app:
-            run = partial(getattr(loaded_app.queues, verb), name, by=by, database=database)
-            if dry_run:
-                result = run(limit=limit, dry_run=True, **selection)
-                if result:
-                    output.note(result.effect)
-            elif yes:
-                result = run(limit=limit, progress=progress_reporter(f"rows {participle}", None), **selection)
-            else:
-                result = _confirm_and_change(run, run(limit=limit, dry_run=True, **selection), verb, participle)
-        _print_result(result, participle, dry_run=dry_run, json=json)
+            rows = RowChange(loaded_app, Action(verb), name, database, error, by)
+            progress = progress_reporter(f"rows {PARTICIPLES[rows.action]}", None) if yes and not dry_run else None
+            result = rows.run(ids or None, limit=limit, dry_run=dry_run or not yes, progress=progress)
+            if result and dry_run:
+                output.note(result.effect)
+            elif result and not yes:
+                result = _confirm_and_apply(rows, result)
+        _print_result(rows, result, dry_run=dry_run, json=json)
         if ids and result.skipped_ids:
             raise typer.Exit(1)
 
@@ -106,7 +117,6 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
 
 replay = _build_command(
     "replay",
-    "replayed",
     """Run the dead rows of a queue table again: they wait with all their attempts, and are due now.
 
     Rows come back from the dead-letter table or group, or get the status for waiting. A row stays dead if its id or a
@@ -116,11 +126,11 @@ replay = _build_command(
     Examples:
       rowlock queues replay letter newsroom.main:app --dry-run
       rowlock queues replay letter --id 7 --id 9 --yes
+      rowlock queues replay letter --error ConnectionError
     """,
 )
 purge = _build_command(
     "purge",
-    "purged",
     """Delete the dead rows of a queue table from your table, or from its dead-letter table.
 
     Foreign keys act as in a retention sweep: a row stays if a key forbids its deletion, or if a cascade would reach a
@@ -134,23 +144,19 @@ purge = _build_command(
 )
 
 
-def _confirm_and_change(run: Callable[..., RowsResult], plan: RowsResult, verb: str, participle: str) -> RowsResult:
-    """Ask, and then change only the confirmed ids, because more rows may be dead by now."""
-    if not plan:
-        return plan
+def _confirm_and_apply(change: RowChange, plan: RowsResult) -> RowsResult:
     rows = pluralize(plan.count, "dead row")
+    participle = PARTICIPLES[change.action]
     require_terminal(f"{rows} would be {participle}")
     output.note(plan.effect)
-    output.confirm(f"{verb.capitalize()} {rows}?")
-    changed = run(ids=plan.ids, progress=progress_reporter(f"rows {participle}", plan.count))
-    return sum_row_results([replace(plan, count=0, ids=()), changed])
+    output.confirm(f"{change.action.capitalize()} {rows}?")
+    return change.apply(plan, progress_reporter(f"rows {participle}", plan.count))
 
 
-def _print_result(result: RowsResult, participle: str, *, dry_run: bool, json: bool) -> None:
-    summary = f"{pluralize(result.count, 'row')} {'would be ' if dry_run else ''}{participle}."
+def _print_result(change: RowChange, result: RowsResult, *, dry_run: bool, json: bool) -> None:
     names = ("count", "conflicts", "held", "referenced", "not_dead", "repeated")
     counts = {name: getattr(result, name) for name in names}
-    sentences = [summary, *skip_notices(result)]
+    sentences = [change.summary(result, dry_run=dry_run)]
     if skipped_ids := [id_text(each) for each in result.skipped_ids]:
-        sentences.append(f"Not {participle}: {', '.join(skipped_ids)}.")
+        sentences.append(f"Not {PARTICIPLES[change.action]}: {', '.join(skipped_ids)}.")
     output.answer(" ".join(sentences), counts | {"skipped_ids": skipped_ids, "dry_run": dry_run}, json=json)

@@ -37,16 +37,34 @@ def test_the_list_has_pages_and_shows_payloads_only_on_request(cli: Cli, mail: M
     first, second = mail.add_dead("secret \x1b[2J", "other")
     page = cli("queues", "dead", "mail", "--limit", "1")
     assert re.findall(r"\d{4}|secret", page.out) == [str(first)]
-    assert f"add --after {first}" in page.err
+    assert f"There are 2 in all. To continue, add --after {first}" in page.err
     assert cli("queues", "dead", "mail", "--after", str(first), "--payload", "--json").json == {
-        "items": [{"id": str(second), "run_at": None, "payload": "other"}],
+        "items": [{"id": str(second), "run_at": None, "payload": "other", "error": None}],
         "next": None,
+        "total": 2,
         "table": "failed_mail",
         "warning": None,
     }
     shown = cli("queues", "dead", "mail", "--payload").out
     assert "secret" in shown
     assert "\x1b" not in shown
+
+
+@pytest.mark.databases("sqlite", reason="Q17: only the messages differ")
+def test_the_commands_show_errors_and_select_by_them(cli: Cli, live: Live) -> None:  # contract: Q17
+    mail = Mail(live, "lease", "status", "error")
+    long = "x" * 5_000 + "end"
+    [kept] = mail.add_dead(long, error="timed_out")
+    mail.add_dead("b", error="failed: OSError: \x1b[2J")
+    listed = cli("queues", "dead", "mail", "--error", "oserror").out
+    assert "failed: OSError: \\x1b[2J" in listed
+    assert "timed_out" not in listed
+    assert long in cli("queues", "dead", "mail", "--payload").out
+    assert cli("queues", "purge", "mail", "--error", "", "--yes").code != 0
+    other = cli("queues", "purge", "mail", "--error", "OSError", "--id", str(kept), "--yes")
+    assert "Left out: 1 row that is gone or not dead with that error." in other.out
+    assert cli("queues", "replay", "mail", "--error", "OSError", "--yes").out == "1 row replayed.\n"
+    assert mail.dead() == [long]
 
 
 @pytest.mark.sql

@@ -78,6 +78,38 @@ def test_rows_with_any_text_are_listed_in_pages_and_chosen_one_by_one(
 
 
 @only_pages
+def test_a_change_returns_to_its_page_of_the_list(live: Live, ada: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: Q16, Q17
+    monkeypatch.setattr(dead_rows, "PAGE_SIZE", 1)
+    mail = Mail(live, "lease", "status", "error")
+    mail.add_dead("first", "second", error="failed: <b>")
+    mail.add_dead("other", error="timed_out")
+    mail.add_dead("third", error="failed: <b>")
+    assert "4 in table mail" in ada.text("/rows?queue=mail")
+    second_page = ada.get(link(ada, "/rows?queue=mail&error=failed", "Next")).text
+    assert "failed: &lt;b&gt;" in second_page
+    form = second_page.partition('id="chosen"')[2].partition("<button")[0]
+    fields = dict(re.findall(r'name="(\w+)" value="([^"]*)"', form))
+    after = ada.text_after(ada.post(**form_of(ada, f"/rows/change?action=purge&{urlencode(fields)}")))
+    assert "2 in table mail" in after
+    assert re.findall("first|second|other|third", after) == ["third"]
+
+    ada.post(**form_of(ada, link(ada, "/rows?queue=mail&error=failed", "Purge all matching")))
+    assert mail.dead() == ["other"]
+
+
+@only_pages
+def test_whole_payloads_and_errors_need_the_right_to_see_payloads(live: Live, ada: Visitor) -> None:
+    # contract: Q16, Q17
+    long = "x" * 5_000 + "end"
+    Mail(live, "lease", "status", "error").add_dead(long, error="rejected: secret")
+    eve = Visitor(live.app.dashboard(authorize=by_name), EVE)
+    assert long in ada.text("/rows?queue=mail")
+    assert not re.search("xxxxxxxxxx|secret", eve.get("/rows?queue=mail").text)
+    assert eve.get("/rows?queue=mail&error=sec").status_code == 403
+
+
+@only_pages
 def test_a_preview_names_the_tables_and_says_when_it_is_cut(
     live: Live, ada: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: Q16

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 import sqlalchemy as sa
 
-from rowlock.model.helpers.validation import pluralize
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import ProgressCallback
 from rowlock.store.foreign_keys import TableName
@@ -17,7 +16,7 @@ from rowlock.store.foreign_keys import TableName
 
 @dataclass(frozen=True, slots=True)
 class DeadRow:
-    """A dead row of a queue table. Its error is only in the workers' logs."""
+    """A dead row of a queue table."""
 
     id: Any
     """The value of the row's id column."""
@@ -25,6 +24,8 @@ class DeadRow:
     """When its last attempt was due, in UTC. None if the table has no `run_at`."""
     payload: str | None
     """The handler's input as text, if it was asked for and can be read."""
+    error: str | None = None
+    """Why the row has died, if the table has the role `error`. For example "failed: smtplib.SMTPException"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +40,8 @@ class DeadRowPage:
     """The table that has the rows: the queue table, or its dead-letter table."""
     warning: str | None = None
     """Names the other subscriptions that the rows may belong to, if there are any. A change then needs `ids`."""
+    total: int = 0
+    """The number of rows on all pages."""
 
     def __bool__(self) -> bool:
         return bool(self.items)
@@ -97,19 +100,6 @@ def sum_row_results(results: Sequence[RowsResult]) -> RowsResult:
         ids=tuple(id_ for each in results for id_ in each.ids),
         skipped_ids=tuple(id_ for each in results for id_ in each.skipped_ids),
     )
-
-
-def skip_notices(result: RowsResult) -> list[str]:
-    """Return a sentence for each reason why rows were left out."""
-    repeated_advice = "To purge them, choose that id once for each row. To replay them, change their ids in your table"
-    reasons = [
-        (result.conflicts, "whose id is taken, or that a constraint or a trigger refuses"),
-        (result.held, "that a handler or another transaction holds. Try again later"),
-        *((count, f"that table {table!r} still refers to") for table, count in result.referenced.items()),
-        (result.not_dead, f"that {'is' if result.not_dead == 1 else 'are'} gone or no longer dead"),
-        (result.repeated, f"with an id that died more than once. {repeated_advice}"),
-    ]
-    return [f"Left out: {pluralize(count, 'row')} {reason}." for count, reason in reasons if count]
 
 
 class Reference(NamedTuple):

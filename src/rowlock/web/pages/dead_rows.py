@@ -1,54 +1,51 @@
 """The dead rows of a queue table: their list, and the preview and the form that replay or purge them."""
 
-from collections.abc import Callable
-from functools import partial
-
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.model.helpers.validation import pluralize, short_repr
-from rowlock.store.admin.dead_rows import RowsResult, id_text, skip_notices
+from rowlock.admin.dead_rows import PARTICIPLES, RowChange
+from rowlock.model.helpers.validation import short_repr
+from rowlock.store.admin.audit import Action
+from rowlock.store.admin.dead_rows import id_text
 from rowlock.web import id_list
 from rowlock.web.page import PageContext
-from rowlock.web.pages.actions import MAX_CHANGED_JOBS, RESULT_PHRASES
 from rowlock.web.pages.parameters import PAGE_SIZE
 from rowlock.worker.feature import consumed_tables
 
-MAX_CHANGED_ROWS = MAX_CHANGED_JOBS
+MAX_CHANGED_ROWS = 10_000
+"""The maximum number of rows that one request changes."""
 
 
 def dead_rows(page: PageContext) -> Response:
     """List a subscription's dead rows."""
     queue, database = _subscription(page)
+    view = _view(page)
     rows = page.views.queues.dead_rows(
-        queue, limit=PAGE_SIZE, after=page.raw_param("after"), payloads=page.access.payloads, database=database
+        queue,
+        limit=PAGE_SIZE,
+        after=view["after"],
+        error=view["error"],
+        payloads=page.access.payloads,
+        database=database,
     )
-    return page.render(
-        "dead_rows.html",
-        queue=queue,
-        table=rows.table,
-        warning=rows.warning,
-        rows=[(id_text(row.id), row) for row in rows.items],
-        next=None if rows.next is None else id_text(rows.next),
-    )
+    return page.render("dead_rows.html", view=view, rows=rows, id_text=id_text)
 
 
 def preview(page: PageContext) -> Response:
     """Show how many rows an action would change, and ask for confirmation."""
     page.require_act()
-    page.accept_only("queue", "action", "id", "chosen")
-    queue, action, change = _read_action(page)
+    rows = _read_change(page, "id", "chosen")
     ids = page.params("id")
     if page.param("chosen") and not ids:
         raise HTTPException(400, "No rows are selected. Select at least one first.")
-    plan = change(dry_run=True, limit=MAX_CHANGED_ROWS + 1, **({"ids": ids} if ids else {}))
+    plan = rows.run(ids or None, dry_run=True, limit=MAX_CHANGED_ROWS + 1)
     previewed = [id_text(each) for each in plan.ids[:MAX_CHANGED_ROWS]]
     return page.render(
         "change_rows.html",
-        queue=queue,
-        action=action,
+        view=_view(page),
+        action=rows.action,
         effect=plan.effect,
-        skipped=skip_notices(plan),
+        skipped=rows.omissions(plan),
         ids=previewed,
         has_more=plan.count > len(previewed),
         previewed=id_list.pack_texts(previewed),
@@ -57,20 +54,25 @@ def preview(page: PageContext) -> Response:
 
 def change(page: PageContext) -> Response:
     """Apply an action to the previewed rows that are still dead."""
-    page.accept_only("queue", "action", "previewed")
-    queue, action, change = _read_action(page)
-    result = change(ids=id_list.unpack_texts(page.param("previewed") or "", MAX_CHANGED_ROWS), by=page.by)
-    summary = f"{pluralize(result.count, 'row')} {RESULT_PHRASES[action]}."
-    return page.redirect("/rows", " ".join([summary, *skip_notices(result)]), queue=queue)
+    rows = _read_change(page, "previewed")
+    result = rows.run(id_list.unpack_texts(page.param("previewed") or "", MAX_CHANGED_ROWS))
+    return page.redirect("/rows", rows.summary(result), **_view(page))
 
 
-def _read_action(page: PageContext) -> tuple[str, str, Callable[..., RowsResult]]:
-    """Return the subscription's name, the action, and the function that takes it."""
+def _view(page: PageContext) -> dict[str, str | None]:
+    """Return the parameters of the list. A change passes them on, so that it returns to the same page."""
+    if page.param("error") and not page.access.payloads:  # the column can have any text
+        raise HTTPException(403, "You may not see the errors of rows, so you can't select by them. Remove the filter.")
+    return {"queue": page.raw_param("queue"), "error": page.param("error"), "after": page.raw_param("after")}
+
+
+def _read_change(page: PageContext, *other_parameters: str) -> RowChange:
+    view = _view(page)
+    page.accept_only("action", *view, *other_parameters)
     queue, database = _subscription(page)
-    methods = {"replay": page.views.queues.replay, "purge": page.views.queues.purge}
-    if (action := page.param("action") or "") not in methods:
+    if (action := page.param("action")) not in PARTICIPLES:
         raise HTTPException(400, "There is no such action. Reload the page, and try again.")
-    return queue, action, partial(methods[action], queue, database=database)
+    return RowChange(page.views.app, Action(action), queue, database, view["error"], page.by)
 
 
 def _subscription(page: PageContext) -> tuple[str, str]:

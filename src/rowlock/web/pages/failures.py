@@ -34,7 +34,7 @@ def _shared_dead_letters(page: PageContext) -> set[str]:
     """Return the subscriptions whose dead rows may belong to another one. Those can only be changed by id."""
     databases = page.scope.databases
     tables = [each for each in consumed_tables(page.views.app) if each.database in databases]
-    return {each.queue for each in tables if each.dead_rows(databases[each.database]).warning}
+    return {each.queue for each in tables if each.dead_rows(databases[each.database], None).warning}
 
 
 def _groups_to_show(groups: Sequence[FailureSummary]) -> tuple[list[FailureSummary], int]:

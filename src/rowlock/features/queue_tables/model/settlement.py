@@ -33,7 +33,7 @@ def decide_row(
     """
     if isinstance(end, Blocked):
         if on_decode_error == "dead_letter" or (gives_up and attempt >= max_attempts):
-            return Settlement(id, token, State.DEAD, "blocked", category=end.category)
+            return Settlement(id, token, State.DEAD, "blocked", category=end.category, summary=end.reason)
         delay_ms = whole_ms(backoff.cap)
         return Settlement(id, token, State.PENDING, "blocked", delay_ms=delay_ms, category=end.category)
     settlement = decide_settlement(

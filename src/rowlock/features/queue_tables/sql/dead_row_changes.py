@@ -5,13 +5,14 @@ from datetime import UTC, datetime
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Column, ColumnElement
+from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.model.claim_forms import uses_locks
 from rowlock.features.queue_tables.sql import settle, start_log
 from rowlock.features.queue_tables.sql.candidates import by_ids_where
 from rowlock.features.queue_tables.sql.dialects import table_dialect
+from rowlock.features.queue_tables.sql.error_column import Changes, write_with_cause
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.store.sql_context import SqlContext, database_now
 
@@ -34,9 +35,12 @@ def replay(
     """Make the rows with these ids wait in `queue` again. `is_chosen` selects them in `dead`. Raises `Ignored`."""
     values = _waiting_values(conn, db, queue)
     if dead.table is queue.table:
-        conn.execute(sa.update(queue.table).where(is_chosen).values(values))
+        update = sa.update(queue.table).where(is_chosen)
+        write_with_cause(conn, db, queue, (), lambda error: conn.execute(update.values(values | error)))
     else:
-        _copy_back(conn, db, queue, dead, is_chosen, values)
+        write_with_cause(
+            conn, db, queue, (), lambda error: _copy_back(conn, db, queue, dead, is_chosen, values | error)
+        )
         arrived = sa.select(sa.func.count()).where(by_ids_where(db, queue, ids, queue.open))
         expected = sa.select(sa.func.count()).select_from(dead.table).where(is_chosen)
         if conn.execute(arrived.select_from(queue.table)).scalar_one() != conn.execute(expected).scalar_one():
@@ -52,16 +56,13 @@ def delete(conn: Connection, dead: TableQueue, is_chosen: ColumnElement[bool]) -
     return conn.execute(sa.delete(dead.table).where(is_chosen)).rowcount
 
 
-def _waiting_values(conn: Connection, db: SqlContext, queue: TableQueue) -> dict[Column[Any], ColumnElement[Any]]:
+def _waiting_values(conn: Connection, db: SqlContext, queue: TableQueue) -> Changes:
     """Return the values of a row that is due now, and has all its attempts."""
-    plain = settle.fresh_attempts(queue) | settle.status_change(queue, "waiting")
+    values = settle.fresh_attempts(queue) | settle.status_change(queue, "waiting")
     if (processed_at := queue.column("processed_at")) is not None:
-        plain[processed_at] = None
+        values[processed_at] = None
     if (group := queue.column("group")) is not None and queue.subscription.group is not None:
-        plain[group] = queue.subscription.group
-    values: dict[Column[Any], ColumnElement[Any]] = {
-        column: sa.literal(value, column.type) for column, value in plain.items()
-    }
+        values[group] = queue.subscription.group
     if (run_at := queue.column("run_at")) is not None:
         now = database_now(conn, db)
         # Round down, or a column with whole seconds could round the time into the future.
@@ -76,11 +77,10 @@ def _copy_back(
     queue: TableQueue,
     dead: TableQueue,
     is_chosen: ColumnElement[bool],
-    values: dict[Column[Any], ColumnElement[Any]],
+    values: Changes,
 ) -> None:
     names = settle.stored_columns(conn, queue.table)
-    changed = {column.name: value for column, value in values.items()}
-    rows = sa.select(*(changed.get(name, sa.column(name)) for name in names)).select_from(dead.table).where(is_chosen)
+    rows = settle.select_changed(names, values).select_from(dead.table).where(is_chosen)
     into = sa.table(queue.table.name, *map(sa.column, names), schema=conn.schema_for_object(queue.table))
     with db.dialect.connector.strict_writes(conn):
         conn.execute(table_dialect(db).insert_as_given(into, rows))

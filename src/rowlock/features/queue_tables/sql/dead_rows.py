@@ -28,7 +28,7 @@ from rowlock.features.queue_tables.sql import candidates, dead_row_changes
 from rowlock.features.queue_tables.sql.advisory_keys import release_last_keys, try_key
 from rowlock.features.queue_tables.sql.advisory_lock import keys_of
 from rowlock.features.queue_tables.sql.candidates import Unreadable, by_ids, by_ids_where, read_ids
-from rowlock.features.queue_tables.sql.counts import running_condition
+from rowlock.features.queue_tables.sql.counts import count_dead, running_condition
 from rowlock.features.queue_tables.sql.dead_row_changes import Ignored
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.row_errors import is_refusal
@@ -93,7 +93,10 @@ class _Run:
 
 
 class TableDeadRows:
-    """The dead rows of one subscription. `everyone` has the application's subscriptions."""
+    """The dead rows of one subscription. `everyone` has the application's subscriptions.
+
+    With `error`, they are only those whose error contains that text.
+    """
 
     def __init__(
         self,
@@ -101,10 +104,11 @@ class TableDeadRows:
         subscription: Subscription[Any],
         everyone: Sequence[Subscription[Any]],
         read_references: ReadReferences,
+        error: str | None,
     ) -> None:
         self._db = db
         self._read_references = read_references
-        self._place = dead_place(subscription, everyone)
+        self._place = dead_place(subscription, everyone).with_error(error)
         self._queue = TableQueue(db, subscription, Timing(0, 0))
         self._dead = TableQueue(db, replace(subscription, table=self._place.description), Timing(0, 0))
         """The table that has the dead rows. Unless there is a dead-letter table, it is that of `_queue`."""
@@ -133,8 +137,9 @@ class TableDeadRows:
                 cursor = [] if after is None else checked_ids(conn, self._dead, [after])
                 ids = self._ids_after(cursor[0] if cursor else None, limit + 1, conn)
                 rows = self._read_rows(conn, ids[:limit], payloads=payloads) if ids else []
+                total = count_dead(conn, self._place)
             last = ids[limit - 1] if len(ids) > limit else None
-            return DeadRowPage(rows, last, self._dead.description.name, self.warning)
+            return DeadRowPage(rows, last, self._dead.description.name, self.warning, total)
 
         return perform(read, RunOn.OWN)
 
@@ -148,19 +153,20 @@ class TableDeadRows:
 
     def _read_rows(self, conn: Connection, ids: Sequence[Any], *, payloads: bool) -> list[DeadRow]:
         dead = self._dead
-        run_at = dead.column("run_at")
         payload = dead.column("payload")
-        columns: list[Any] = [dead.id.label("rl_id"), (sa.null() if run_at is None else run_at).label("rl_run_at")]
+        columns: list[Any] = [dead.selected(role) for role in ("id", "run_at", "error")]
         if payloads and payload is not None:
             columns.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
         elif payloads and dead.subscription._definition.takes_row:
             columns += [each.label(f"rl_column_{n}") for n, each in enumerate(dead.table.c)]
         statement: Any = sa.select(*columns).where(self._among(ids)).order_by(dead.id)
         rows = candidates.read(conn, dead, statement)
-        return [DeadRow(row.rl_id, as_utc(row.rl_run_at), self._input_text(conn, row)) for row in rows]
+        return [
+            DeadRow(row.rl_id, as_utc(row.rl_run_at), self._input_text(conn, row), row.rl_error or None) for row in rows
+        ]
 
     def _input_text(self, conn: Connection, row: Any) -> str | None:
-        if isinstance(row, Unreadable) or not (values := row[2:]):
+        if isinstance(row, Unreadable) or not (values := row[3:]):
             return None
         try:
             if self._dead.column("payload") is None:

@@ -41,9 +41,8 @@ class LockedTable:
         """
         queue = self.queue
         attempt = self.queue.column("attempt")
-        attempt_column = (sa.null() if attempt is None else attempt).label("rl_attempt")
         ids = [record.id for record in records]
-        statement = sa.select(queue.id.label("rl_id"), attempt_column).where(
+        statement = sa.select(*map(queue.selected, ("id", "attempt"))).where(
             candidates.by_ids_where(db, queue, ids, queue.open)
         )
         rows = {row.rl_id: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
