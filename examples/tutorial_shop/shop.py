@@ -49,14 +49,13 @@ def report(ctx: Context) -> None:
     print("orders so far:", ctx.session.query(Order).count())
 
 
-packed = Signal[None]("packed")
+should_ship = Signal[bool]("should ship")
 
 
 def charge(order_id: int, payment: str) -> None:
     print(f"charging order {order_id}")
 
 
-@app.job(max_attempts=20)
 def refund(order_id: int, payment: str) -> None:
     print(f"refunding order {order_id}")
 
@@ -64,11 +63,11 @@ def refund(order_id: int, payment: str) -> None:
 @app.job
 def fulfil(ctx: Context, order_id: int) -> None:
     payment = ctx.idempotency_key
-    ctx.add_compensation("refund", refund.prepare(order_id, payment))
     ctx.step("charge", charge, order_id, payment)
-    ctx.wait_signal("packed", packed, timeout="3d")
-    ctx.point_of_no_return()
-    ctx.step("ship", print, f"shipping order {order_id}")
+    if ctx.wait_signal("decision", should_ship, timeout="3d"):
+        ctx.step("ship", print, f"shipping order {order_id}")
+    else:
+        ctx.step("refund", refund, order_id, payment)
 
 
 def check_out(session: Session, item: str) -> None:
@@ -77,4 +76,8 @@ def check_out(session: Session, item: str) -> None:
 
 
 def mark_packed(order_id: int) -> None:
-    fulfil.using(key=f"order:{order_id}").signal(packed, None)
+    fulfil.using(key=f"order:{order_id}").signal(should_ship, True)
+
+
+def withdraw(order_id: int) -> None:
+    fulfil.using(key=f"order:{order_id}").signal(should_ship, False)

@@ -86,10 +86,8 @@ def test_a_saga_with_its_own_key_charges_a_refunded_order_only_after_a_restart(r
 
 @slow
 @every_fault
-@pytest.mark.parametrize("source", ["sagas.md", "tutorial_shop"])
-def test_a_first_saga_ships_or_refunds(recipe: Recipe, source: str, fault: str) -> None:
-    names = "from orders import *" if source == "sagas.md" else "from shop import *\napproval = packed"
-    shop = recipe.load(source, names)
+def test_a_first_saga_ships_or_refunds(recipe: Recipe, fault: str) -> None:
+    shop = recipe.load("sagas.md", "from orders import *")
     order = shop.fulfil.using(key="order:7")
     recipe.plan(fault, "charge(", "shipping")
     for _ in range(2):
@@ -102,8 +100,27 @@ def test_a_first_saga_ships_or_refunds(recipe: Recipe, source: str, fault: str) 
     recipe.until_waiting()
     recipe.app.jobs.cancel(job.id)
     assert recipe.finish() == {"succeeded": 2, "cancelled": 1}
-    story = dict.fromkeys(each.replace(" order", "") for each in recipe.effects(("charging", "shipping", "refunding")))
+    story = dict.fromkeys(recipe.effects(("charging", "shipping", "refunding")))
     assert list(story) == ["charging 7", "shipping 7", "charging 8", "refunding 8"]
+    assert len(arguments(recipe, "charge(7,")) == 1
+    assert arguments(recipe, "refund(") == arguments(recipe, "charge(8,")
+
+
+@slow
+@every_fault
+def test_the_tutorial_ships_or_refunds_by_the_first_signal(recipe: Recipe, fault: str) -> None:
+    shop = recipe.load("tutorial_shop", "from shop import *")
+    recipe.plan(fault, "charge(", "shipping")
+    shop.fulfil.using(key="order:7").enqueue(7)
+    shop.mark_packed(7)
+    shop.withdraw(7)  # no worker runs yet, so the job can't have ended
+    assert recipe.finish() == {"succeeded": 1}
+
+    recipe.plan(fault, "refunding")
+    shop.fulfil.using(key="order:8").enqueue(8)
+    shop.withdraw(8)
+    assert recipe.finish() == {"succeeded": 2}
+    assert set(recipe.effects(("shipping", "refunding"))) == {"shipping order 7", "refunding order 8"}
     assert len(arguments(recipe, "charge(7,")) == 1
     assert arguments(recipe, "refund(") == arguments(recipe, "charge(8,")
 
