@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from rowlock import Snooze
 from rowlock.testing import TestApp
 from support.checks import printed
 
@@ -11,6 +12,22 @@ def each_unpaid_order_is_charged(page: Any) -> None:
         job = page.collect.enqueue()
         t.drain()
         assert list(t.steps(job.id)) == ["unpaid", "charge:41", "charge:42", "charge:43"]
+
+
+def a_new_batch_size_skips_and_repeats_no_order(page: Any) -> None:
+    send_reminders = page.send_reminders
+
+    def stop_for_a_deploy(orders: tuple[int, ...]) -> None:
+        if 43 in orders:
+            page.BATCH_SIZE = 1
+            page.send_reminders = send_reminders
+            raise Snooze(0)
+        send_reminders(orders)
+
+    page.send_reminders = stop_for_a_deploy
+    with TestApp(page.app) as t:
+        page.remind.enqueue()
+        assert printed(t.drain) == ["reminding 41 42", "reminding 43"]
 
 
 def an_answer_counts_on_any_day(page: Any) -> None:
