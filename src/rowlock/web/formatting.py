@@ -4,6 +4,8 @@ import json
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+import msgspec
+
 from rowlock.model.admin.problems import Problem
 from rowlock.model.attempts.settlement import Ending, ErrorCategory, Phase, State
 from rowlock.model.helpers.durations import humanize
@@ -140,8 +142,7 @@ def short_call(stored: bytes) -> str:
     with suppress(ValueError, AttributeError, TypeError, RecursionError):  # a truncated payload
         args, end = decoder.raw_decode(text)
         kwargs, _ = decoder.raw_decode(text[end:].removeprefix(',"kwargs":'))
-        short_args = [shortened(json.dumps(each, ensure_ascii=False), 80) for each in args]
-        text = ", ".join(filter(None, [*short_args, short_arguments(json.dumps(kwargs).encode())]))
+        text = ", ".join(filter(None, [*map(_short_value, args), short_arguments(json.dumps(kwargs).encode())]))
     return shortened(text, 200)
 
 
@@ -149,10 +150,13 @@ def short_arguments(stored: bytes) -> str:
     """Return a job's arguments as one short line such as `order=7, note="urgent"`. It accepts a cut payload."""
     text = stored.decode("utf-8", "replace")
     with suppress(ValueError, AttributeError, RecursionError):  # truncated, or not an object
-        text = ", ".join(
-            f"{name}={shortened(json.dumps(value, ensure_ascii=False), 80)}" for name, value in json.loads(text).items()
-        )
+        text = ", ".join(f"{name}={_short_value(value)}" for name, value in json.loads(text).items())
     return shortened(text, 200)
+
+
+def _short_value(value: object) -> str:
+    """Return the start of a value as a payload stores it, so that a search for this text finds it."""
+    return shortened(msgspec.json.encode(value).decode(), 80)
 
 
 def format_stored(stored: bytes) -> str:

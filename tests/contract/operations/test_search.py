@@ -11,6 +11,7 @@ from rowlock import App, BatchEnded, JobGroup
 from rowlock.celery import attach
 from rowlock.errors import ArgumentError
 from rowlock.store.admin.text_search import TextSearch
+from rowlock.web.formatting import short_call
 from support.jobtable import JobTable
 
 
@@ -123,6 +124,23 @@ def test_a_named_value_matches_only_as_a_whole(app: App, table: JobTable) -> Non
 
 
 @pytest.mark.sql
+def test_a_quoted_value_matches_only_as_a_whole(app: App, table: JobTable) -> None:  # contract: O1
+    whole = ['{"to":"a b"}', '{"n":1,"to":"A B"}', 'to="a b"', 'failed for to="a b", twice']
+    others = ['{"to":"a bc"}', '{"to":"b a"}', '{"to":"a","n":"b"}', '{"old_to":"a b"}', 'old_to="a b"']
+    stored = {table.add(payload=text)[0]: text for text in whole + others}
+    assert [stored[id] for id in ids(app, search='to="a b",')] == whole
+
+
+def test_punctuation_doesnt_widen_a_cancel(app: App) -> None:  # contract: O1
+    app.declared_jobs["shop.post"].enqueue("a")
+    for search in "text=,", "text=, post", "text=…", 'text="…':
+        with pytest.raises(ArgumentError, match="has no value"):
+            app.jobs.cancel(search=search)
+    for search in ",", "…", "…,", ", ,", '"' + "\\" * 199:
+        assert not app.jobs.cancel(search=search)
+
+
+@pytest.mark.sql
 def test_a_header_matches_exactly(app: App, table: JobTable) -> None:  # contract: O1
     post = app.declared_jobs["shop.post"]
     values = ["4", "42", "4 ", "", "a", "A", "ä", "Ä", "🙂", "%", "_", "*", "a=b", 'a"\\\n']
@@ -155,3 +173,17 @@ def test_a_celery_task_is_found_by_a_keyword_or_a_hooks_header(app: App) -> None
     by_keyword, _, _, with_header = ids(app)
     assert ids(app, search="customer=4") == [by_keyword]
     assert ids(app, header="tenant=a") == [with_header]
+
+
+@pytest.mark.databases("sqlite", reason="O1: Celery's message is the same on every database")
+def test_a_celery_task_is_found_by_the_arguments_that_the_list_shows(app: App) -> None:  # contract: O1
+    with Celery("shop", set_as_current=False) as celery:
+        attach(celery, app)
+
+        @celery.task(name="shop.remind", shared=False)
+        def remind(*args: Any, **kwargs: Any) -> None: ...
+
+        remind.delay("/a?n=4", "Jörg Müller", [1, 2], 7, note="a b")
+        remind.delay("/a?n=4", "Jörg Maier", [1, 2], 7, note="a b")
+    first, _ = ids(app)
+    assert ids(app, search=short_call(app.jobs.payload(first))) == [first]

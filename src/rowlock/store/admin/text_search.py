@@ -18,6 +18,11 @@ _PAYLOAD_COLUMNS = ("payload", "error_summary", "lock_name")
 _CASED_PLANES_END = 0x20000
 _SEPARATORS = " \n\"'\\,;:/?&()"
 """The characters that begin and end a `name=value` in plain text, such as a key, a URL or an error message."""
+_CUT = "…"
+"""The mark with which a list ends a text that it has cut."""
+_QUOTED = rf"""(?<![^\s=:,\[{{])"(?>\\["\\]|[^"])*?(?:"|{_CUT}(?=, |$))"""
+"""A JSON string where a value can begin. It ends at its closing quote, or where a list has cut it."""
+_WORD = re.compile(rf"job #?[0-9]+(?![^\s,])|(?:{_QUOTED}|\S)+", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +45,15 @@ class TextSearch:
         return all(any(_contains(text, each) for each in _patterns(word)) for word in self.words)
 
 
+def words_of(search: str) -> tuple[str, ...]:
+    """Split a search as a list joins arguments. `job 42` and `name="Ann Lee"` are one word each, without a comma."""
+    words = [each.removesuffix(",") for each in _WORD.findall(search) if each.strip(f",{_CUT}")]
+    return tuple(dict.fromkeys(words)) or (search,)  # without a word, all jobs would match
+
+
 def id_of(word: str) -> int | None:
-    """Return the job id that "42", "#42" or the id of a Django task's result stands for, or None for any other word."""
-    return parsed_job_id(word.removeprefix("#"))
+    """Return the id in "42", "#42", "job 42" or the id of a Django task's result, or None for any other word."""
+    return parsed_job_id(word.lower().removeprefix("job ").removeprefix("#"))
 
 
 def _matches(db: SqlContext, columns: tuple[str, ...], word: str) -> ColumnElement[bool]:
@@ -59,10 +70,14 @@ def _contains(text: str, pattern: list[str]) -> bool:
 
 def _patterns(word: str) -> list[list[str]]:
     """Return the ways in which a word can be stored, each as the `characters` of `Dialect.contains`."""
-    spellings = sorted({word, _escaped(word)})
-    name, _, value = word.partition("=")
-    if not name or not value.strip("="):  # Base64 ends with "=" or "=="
+    start = word.removesuffix(_CUT) or word
+    spellings = sorted({start, _escaped(start)})
+    name, _, value = start.partition("=")
+    is_json = word[0] + word[-1] in {'""', "[]", "{}"}  # as a list shows a positional argument
+    if is_json or not name or not value.strip("="):  # Base64 ends with "=" or "=="
         return [_in_any_case(each) for each in spellings]
+    if start != word:
+        return [_in_any_case(each) for each in (f'"{name}":{value}', *spellings)]
     # Each pattern includes the value's end, or a cancel of `customer=4` would also hit customer 42.
     in_json = [f'"{name}":{value},', f'"{name}":{value}}}', f'"{name}":"{_escaped(value)}"']
     return [*map(_in_any_case, in_json), *map(_between_separators, spellings)]
@@ -77,8 +92,9 @@ def _in_any_case(text: str) -> list[str]:
 
 
 def _between_separators(text: str) -> list[str]:
-    separators = "".join(each for each in _SEPARATORS if each not in text)  # `path=a/b` must not match `path=a/b/c`
-    return [separators, *_in_any_case(text), separators]
+    # `path=a/b` must not match `path=a/b/c`. A space always separates, because one surrounds each column.
+    separators = "".join(each for each in _SEPARATORS if each == " " or each not in text)
+    return [separators if each == " " else each for each in _in_any_case(f" {text} ")]
 
 
 def _fold(character: str) -> str:
