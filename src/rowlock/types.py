@@ -21,6 +21,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions
 from rowlock.features.steps.answers import SentSignal
 from rowlock.features.steps.inspection import JobSteps, SignalInfo, StepInfo
 from rowlock.features.steps.operations import Steps
+from rowlock.model.admin.action import Action
 from rowlock.model.admin.job_filter import JobFilter
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.progress import Progress
@@ -28,7 +29,7 @@ from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.jobs.enqueue_options import EnqueueOptions
 from rowlock.model.jobs.job import ConfiguredJob
 from rowlock.model.jobs.job_options import DeclareOptions
-from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
+from rowlock.store.admin.audit import AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.causes import Cause
 from rowlock.store.admin.counts import Count

@@ -418,7 +418,7 @@ def test_a_password_grants_access(app_factory: Callable[..., App], database_url:
     assert visitor.get("/").status_code == 303
     assert "Jobs" in visitor.text_after(visitor.post(login, name="ann", password=PASSWORD))
     visitor.post("/queues", action="pause", name="default")
-    assert "ann Pause queue default" in visitor.text("/audit")
+    assert "ann Paused queue 'default'." in visitor.text("/audit")
 
     cookie = visitor.client.cookies["rowlock_login"]
     assert PASSWORD not in cookie
@@ -605,7 +605,7 @@ def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2,
     assert "nightly is paused" in ada.text_after(ada.post("/schedules", action="pause", name="nightly"))
     assert "nightly was resumed" in ada.text_after(ada.post("/schedules", action="resume", name="nightly"))
     said = ada.text("/audit")
-    assert all(f"ada {word}" in said for word in ("Pause", "Resume", "Run"))
+    assert all(f"ada {word}" in said for word in ("Paused queue", "Resumed schedule", "Enqueued an extra run"))
 
 
 def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:  # contract: D2, F4

@@ -56,7 +56,7 @@ def test_a_button_changes_only_the_previewed_rows_that_are_still_dead(
     assert mail.dead() == ["died since"]
     assert ("a" in mail.bodies()) == (verb == "Replay")
     assert audited(live)[-1][:3] == (verb.lower(), 2, ADA)
-    assert f"{verb} queue {mail.name} table {mail.dead_table.name}" in ada.text("/audit")
+    assert f"2 dead rows of queue {mail.name!r} in table {mail.dead_table.name!r}" in ada.text("/audit")
 
 
 @only_pages

@@ -186,7 +186,7 @@ def test_the_audit_has_the_step_and_only_a_boolean_value(expense: Expense) -> No
         {"id": expense.id, "name": "consent", "step": "director", "answer": "yes"},
         {"id": expense.id, "name": "consent", "step": "manager", "answer": "no"},
     ]
-    assert "step manager" in expense.ada.text("/audit")
+    assert "step 'manager'" in expense.ada.text("/audit")
 
 
 def test_a_stale_button_is_refused(expense: Expense) -> None:  # contract: U18
