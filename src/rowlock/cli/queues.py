@@ -10,7 +10,7 @@ from rowlock.cli.error_exit import exit_on_error
 from rowlock.cli.jobs import count_as_json
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.schemas import AllSchemas, app_and_scope, confirm_all, print_change
-lazy from rowlock.admin.queues import QueueInfo
+lazy from rowlock.admin.queues import QueueInfo, schemas_of_queue
 lazy from rowlock.admin.schemas.scope import format_names
 lazy from rowlock.admin.schemas.sums import sum_queues
 
@@ -66,8 +66,10 @@ def pause(
       rowlock queues pause billing --all-schemas
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-        confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
-        changes = scope.each(lambda schema: loaded_app.queues.pause(name, by=by, detached=True, database=schema))
+        schemas = schemas_of_queue(scope, loaded_app, name)
+        if len(schemas) > 1:
+            confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
+        changes = scope.each(lambda each: loaded_app.queues.pause(name, by=by, detached=True, database=each), schemas)
         changed = any(changes.values())
         message = f"queue {name!r} {'is paused' if changed else 'was already paused'}"
         print_change(scope, changes, message, {"queue": name, "paused": True, "changed": changed}, json=json)
@@ -96,8 +98,10 @@ def resume(
       rowlock queues resume billing newsroom.main:app
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-        confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
-        changes = scope.each(lambda schema: loaded_app.queues.resume(name, by=by, detached=True, database=schema))
+        schemas = scope.databases if all_schemas else schemas_of_queue(scope, loaded_app, name)
+        if len(schemas) > 1:
+            confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
+        changes = scope.each(lambda each: loaded_app.queues.resume(name, by=by, detached=True, database=each), schemas)
         changed = any(changes.values())
         state = "was resumed, so workers can claim from it again" if changed else "wasn't paused"
         print_change(

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,15 +17,16 @@ from urllib.parse import urlencode
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Access, App, Every
+from rowlock import Access, App, Every, Lease, QueueTable
 from rowlock.admin.schemas.problems import merge_problems
 from rowlock.admin.schemas.scope import Scope
 from rowlock.admin.schemas.sums import sum_failures
 from rowlock.admin.schemas.survey import survey_all
-from rowlock.errors import DatabaseUnavailable
+from rowlock.errors import ArgumentError, DatabaseUnavailable
 from rowlock.model.admin.problems import Problem, ProblemKind
 from rowlock.model.attempts.settlement import State
-from rowlock.store.admin import audit, limits
+from rowlock.store import schema as rowlock_schema
+from rowlock.store.admin import audit, limits, pause
 from rowlock.store.admin.counts import survey_jobs
 from rowlock.testing import TestApp
 from rowlock.web import id_list, status_cache
@@ -228,7 +230,7 @@ def test_commands_change_all_schemas_only_when_told_to(shop: Shop, cli: Cli) -> 
 
     assert cli(*replay, "--all-schemas", "--yes", "--limit", "2", "--json").json["schemas"] == {"default.acme": 2}
     assert cli(*replay, "--all-schemas", "--yes", "--json").json["schemas"] == {"default.globex": 1}
-    assert "in 4 schemas: queue 'billing' is paused" in cli(*pause, "--all-schemas").out
+    assert "in all 4 schemas: queue 'billing' is paused" in cli(*pause, "--all-schemas").out
     assert (dead(shop.app), paused(shop.app)) == ([0, 0, 0, 0], ALL)
     assert "in 3 of 4 schemas" in cli(*limit, "--all-schemas").out
     assert cli("limits", "reset", "partner", "--schema", "acme").code == 0
@@ -314,6 +316,80 @@ def test_prioritize_changes_the_named_schemas(
     question = form_of(ada.get(f"/change?action=prioritize&state=due&chosen=yes&id=default.hooli:{ids['hooli']}"))
     ada.post("/change", **form_of(ada.get(f"/change?{urlencode(question, doseq=True)}")))
     assert priorities() == [3, 0]
+
+
+@pytest.fixture
+def letters(shop: Shop) -> Iterator[App]:
+    """The shop also has the queue table `letter`."""
+    metadata = sa.MetaData()
+    table = sa.Table(
+        "letter",
+        metadata,
+        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("body", sa.Text),
+        sa.Column("until", sa.DateTime),
+    )
+
+    @shop.app.subscribe(QueueTable(table, id="id", payload="body", lease="until", claim=Lease()))
+    def send(body: str) -> None: ...
+
+    with TestApp(shop.app):
+        metadata.create_all(shop.app.databases["default"].engine())
+        yield shop.app
+
+
+def pause_rows(app: App) -> list[str]:
+    return [name for name in ALL if app.databases[name].run(pause.paused_queues)]
+
+
+def test_the_dashboard_pauses_a_queue_table_only_in_the_main_schema(letters: App) -> None:  # contract: V6, O5
+    ada = Visitor(letters.dashboard(authorize=by_name))
+    form = form_of(ada.post("/queues", name="letter", action="pause"))
+    assert "Queue letter is paused in schema default." in ada.text_after(ada.post("/queues", **form))
+    assert pause_rows(letters) == ["default"]
+    form = form_of(ada.post("/queues", name="letter", action="resume", schema="default"))
+    assert "Queue letter was resumed in schema default." in ada.text_after(ada.post("/queues", **form))
+    assert pause_rows(letters) == []
+
+
+def test_commands_pause_a_queue_table_only_in_the_main_schema(
+    letters: App, cli_of: Callable[[App], Cli]
+) -> None:  # contract: V6, O5
+    cli = cli_of(letters)
+    for option in (), ("--all-schemas",):
+        assert cli("queues", "pause", "letter", *option).out == "in schema default: queue 'letter' is paused\n"
+        assert pause_rows(letters) == ["default"]
+        assert cli("queues", "resume", "letter", *option, "--json").json["changed"]
+        assert pause_rows(letters) == []
+    assert "only in the main schema" in cli("queues", "pause", "letter", "--schema", "acme").sentence
+    with letters.in_schema("acme"), pytest.raises(ArgumentError, match="only in the main schema"):
+        letters.queues.pause("letter")
+    assert pause_rows(letters) == []
+
+
+def test_jobs_in_a_queue_with_a_tables_name_are_paused_in_all_schemas(
+    letters: App, cli_of: Callable[[App], Cli]
+) -> None:  # contract: V6, O5
+    @letters.job(queue="letter")
+    def print_letter() -> None: ...
+
+    assert "in all 4 schemas" in cli_of(letters)("queues", "pause", "letter", "--all-schemas").out
+    assert pause_rows(letters) == ALL
+
+
+def test_a_tenants_old_pause_of_a_queue_table_is_shown_and_can_be_resumed(
+    letters: App, cli_of: Callable[[App], Cli]
+) -> None:  # contract: V6, O5
+    for name in ALL[1:]:  # as version 0.2 has left them
+        row = rowlock_schema.pause.insert().values(queue="letter", paused_at=datetime.now(UTC))
+        letters.databases[name].run(lambda conn, _db, row=row: conn.execute(row).rowcount)
+    ada = Visitor(letters.dashboard(authorize=by_name))
+    assert re.search("letter paused .* in 3 schemas", ada.text("/queues"))
+    ada.post("/queues", **form_of(ada.post("/queues", name="letter", action="resume", schema=ALL[1])))
+    assert pause_rows(letters) == ALL[2:]
+    [problem] = [each for each in letters.status().problems if each.kind == "paused_queue"]
+    assert cli_of(letters)(*problem.command).code == 0
+    assert pause_rows(letters) == []
 
 
 def test_pause_and_limits_ask_for_the_schemas(shop: Shop, ada: Visitor) -> None:  # contract: V6, D2

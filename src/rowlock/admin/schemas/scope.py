@@ -65,6 +65,13 @@ class Scope:
             raise next(filter(None, errors.values()))
         return [name for name, error in errors.items() if error is None]
 
+    def in_words(self, names: Collection[str]) -> str:
+        """Return "schema default.acme", "2 of 4 schemas" or "all 4 schemas" for some of the scope's databases."""
+        if len(names) == 1:
+            return f"schema {min(names)}"
+        total = len(self.databases)
+        return f"all {total:,} schemas" if len(names) == total else f"{len(names):,} of {total:,} schemas"
+
     def _collect[T](self, call: Callable[[Database], T], names: Iterable[str]) -> dict[str, T]:
         results: dict[str, T] = {}
         for db in (self.databases[name] for name in names if name not in self.failed):

@@ -20,13 +20,15 @@ def confirmed_schemas(page: PageContext) -> list[str] | None:
     return list(dict.fromkeys(names))
 
 
-def ask_for_schemas(page: PageContext, path: str, question: str, button: str, *fields: str) -> Response:
+def ask_for_schemas(
+    page: PageContext, path: str, question: str, button: str, *fields: str, offered: Collection[str] = ()
+) -> Response:
     """Show a form that names the schemas, and sends these fields of the request to `path` again.
 
-    It offers the schemas of the request, or else all.
+    It offers the schemas of the request, or else those in `offered`, or else all.
     """
     values = {name: page.raw_param(name) or "" for name in fields}
-    schemas = list(dict.fromkeys(page.params("schema") or page.scope.databases))
+    schemas = list(dict.fromkeys(page.params("schema") or offered or page.scope.databases))
     return page.render(
         "confirmation.html", schemas=schemas, menu_path=path, question=question, button=button, fields=values
     )
@@ -34,10 +36,7 @@ def ask_for_schemas(page: PageContext, path: str, question: str, button: str, *f
 
 def schemas_phrase(page: PageContext, names: Collection[str]) -> str:
     """Return the words that say in which schemas something has changed. Without tenants, there are none."""
-    if not page.scope.has_several:
-        return f" in schema {page.database}" if page.is_one_schema else ""
-    total = len(page.scope.databases)
-    return f" in all {total:,} schemas" if len(names) == total else f" in {len(names):,} of {total:,} schemas"
+    return f" in {page.scope.in_words(names)}" if page.scope.has_several or page.is_one_schema else ""
 
 
 def failure_notice(failed: Collection[str]) -> str:

@@ -4,7 +4,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_queue
-from rowlock.admin.queues import QueueInfo
+from rowlock.admin.queues import QueueInfo, schemas_of_queue
 from rowlock.admin.schemas.sums import sum_workers
 from rowlock.admin.schemas.survey import survey_all
 from rowlock.features.queue_tables.feature import QueueTablesFeature
@@ -50,7 +50,8 @@ def change_queue(page: PageContext) -> Response:
         raise HTTPException(400, "There is no such action. Reload the page, and try again.")
     if (schemas := confirmed_schemas(page)) is None:
         verb = "Pause" if is_pause else "Resume"
-        return ask_for_schemas(page, "/queues", f"{verb} queue {name}", verb, "name", "action")
+        offered = schemas_of_queue(page.scope, page.views.app, name)
+        return ask_for_schemas(page, "/queues", f"{verb} queue {name}", verb, "name", "action", offered=offered)
     change = page.views.queues.pause if is_pause else page.views.queues.resume
     in_schemas = schemas_phrase(
         page, page.scope.each(lambda schema: change(name, by=page.by, detached=True, database=schema), schemas)
