@@ -20,6 +20,7 @@ from rowlock.model.attempts.attachments import Attachment
 from rowlock.model.attempts.progress import Progress
 from rowlock.model.attempts.settlement import ErrorCategory, Settlement, State
 from rowlock.model.jobs.limits import read_limit
+from rowlock.store import schema
 from rowlock.store.admin.limits import declare_limits
 from rowlock.store.attachments import save_if_current
 from rowlock.store.feature import Attached
@@ -291,10 +292,10 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     assert cli("queues", "resume", "mail", "--json").json == {"queue": "mail", "paused": False, "changed": True}
     assert cli("queues", "resume", "mail", "--json").json["changed"] is False
     assert "queue is" in cli("queues", "pause", " ").sentence
-    assert [line.split()[3:] for line in cli("audit").out.splitlines()] == [
-        ["of", "count", "by"],
-        ["resume", "queue=mail", "1"],
-        ["pause", "queue=mail", "1", "ann"],
+    assert [re.split("  +", line)[1:] for line in cli("audit").out.splitlines()] == [
+        ["by", "what"],
+        ["Resumed queue 'mail'."],
+        ["ann", "Paused queue 'mail'."],
     ]
 
 
@@ -440,6 +441,7 @@ def test_workers(cli: Cli, table: JobTable) -> None:  # contract: H7
     assert (worker["name"], worker["running"], worker["is_alive"]) == ("host:7", {"export": 1}, True)
 
 
+@pytest.mark.sql
 def test_lists_show_how_long_the_last_attempt_ran(cli: Cli, table: JobTable) -> None:  # contract: O1
     claimed_at = datetime.now(UTC) - timedelta(hours=5)
     ended = {"claimed_at": claimed_at, "finished_at": claimed_at + timedelta(seconds=42), "attempt": 1}
@@ -452,11 +454,16 @@ def test_lists_show_how_long_the_last_attempt_ran(cli: Cli, table: JobTable) -> 
     table.add(state="dead", error_category="attempts_exhausted", **ended)
     table.add(state="dead", error_category="rejected", compensation="done", **ended)
     table.add(error_category="failed", claimed_at=claimed_at, attempt=1)
-    expected = {succeeded: "42 s", failed: "42 s", running.id: "5 h"}
+    # A shutdown has stored the end of this attempt, but the job was only ended after its lease.
+    [interrupted] = table.add(state="dead", error_category="failed", **ended)
+    attempt = {"job_id": interrupted, "attempt": 1, "outcome": "failed", "started_at": claimed_at}
+    attempt["ended_at"] = claimed_at + timedelta(seconds=8.9)
+    table.db.run(lambda conn, _db: conn.execute(schema.attempt.insert().values(attempt)).rowcount)
+    expected = {succeeded: "42 s", failed: "42 s", running.id: "5 h", interrupted: "8.9 s"}
 
     header, *lines = cli("jobs", "list").out.splitlines()
     column = slice(header.index("run time"), header.index("key"))
-    assert len(lines) == 7
+    assert len(lines) == 8
     assert {int(line.split()[0]): ran for line in lines if (ran := line[column].strip())} == expected
 
     page = Visitor(sys.modules["news"].app.dashboard(authorize=by_name)).get("/jobs").text
