@@ -254,3 +254,20 @@ def test_parallel_steps_count_at_the_unfinished_one(app_factory: Callable[..., A
         t.drain()
         assert t.steps(id)["mail"].status == "done"
         assert rows_of(Visitor(app.dashboard(authorize=by_name))) == {("dead", "label"): [id]}
+
+
+def test_workflows_that_need_a_person_come_first() -> None:  # contract: D7
+    app = Shop([]).app
+
+    def nap(ctx: Context, fails: bool) -> None:
+        ctx.step("begin", str)
+        assert not fails
+        ctx.sleep("nap", "1d")
+
+    jobs = {name: app.job(name=name)(nap) for name in ("archive", "order", "mail")}
+    with TestApp(app, allow_failures=True) as t:
+        for name, job in jobs.items():
+            job.enqueue(name == "order")
+        t.drain()
+        page = Visitor(app.dashboard(authorize=by_name)).get("/workflows").text
+    assert re.findall("<h2>(.*)</h2>", page) == ["order", "archive", "mail"]

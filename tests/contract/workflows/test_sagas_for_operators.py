@@ -303,7 +303,9 @@ def test_a_workflows_batches_promise_no_callback(
         status = shop.t.app.batches.get(batch)
         assert (status.parent_id, status.compensation) == (parent, compensation)
         assert f'href="/jobs/{parent}"' in ada.get(f"/batches/{batch}").text
-        for shown in (ada.text("/batches"), ada.text(f"/batches/{batch}"), cli("batches", "show", str(batch)).out):
+        listed = re.findall(rf"Batch {batch} (.*?) job (\d+) ", ada.text("/batches"))
+        assert listed == ([] if compensation else [(words, str(parent))])
+        for shown in (ada.text(f"/batches/{batch}"), cli("batches", "show", str(batch)).out):
             assert re.search(rf"atch {batch},? {words} job {parent} \(", shown)
             assert not re.search(r"\bthen\b|enqueue", shown)
 

@@ -34,7 +34,8 @@ def workflows(page: PageContext) -> Response:
         is_exact = all(flags.get(oldest.position.job, len(flags) <= PAGE_SIZE) for flags in others)
         rows.setdefault(oldest.position.job, []).append((total, database, is_exact))
     failed = {job for job in rows if any(row[0].position.state in FAILED_STATES for row in rows[job])}
-    shown = cut_rows(sorted(rows), lambda job: (job not in failed, -totals[job]), limit=PAGE_SIZE)
+    ordered = sorted(rows, key=lambda job: (job not in failed, job))
+    shown = cut_rows(ordered, lambda job: (job not in failed, -totals[job]), limit=PAGE_SIZE)
     by_name = {job: sorted(rows[job], key=lambda row: _urgency_key(row[0]))[:PAGE_SIZE] for job in shown}
     return page.render("workflows.html", workflows=by_name, totals=totals)
 
