@@ -63,6 +63,65 @@ def link(visitor: Visitor, path: str, text: str) -> str:
     return html.unescape(address)
 
 
+def shown_arguments(visitor: Visitor, id: int) -> str:
+    cell = re.search(rf'id="record-{id}".*?<td class="mono cut"[^>]*>(.*?)<td', visitor.get("/jobs").text, re.DOTALL)
+    assert cell
+    return html.unescape(re.sub("<[^>]*>", "", cell[1])).strip()
+
+
+@pytest.mark.sql
+def test_search_finds_the_arguments_as_the_list_shows_them(app: App, ada: Visitor) -> None:  # contract: D5, O1
+    @app.job(max_attempts=1, timeout=30)
+    def ship(
+        to: str, size: float = 0, tags: tuple[str, ...] = (), box: dict[str, int | None] | None = None
+    ) -> None: ...
+
+    calls: list[dict[str, Any]] = [
+        *({"to": to, "size": size} for to, size in [("acme", 47), ("acme", 470), ("globex", 47), ("acme", 1e-7)]),
+        *({"to": to} for to in ["Jörg Müller", "Jörg Maier", "Müller Jörg", "Jörg  Müller", "", "a, b=c", "so…, far"]),
+        *({"to": to, "size": 1} for to in ['say "a b"', "C:\\a b\\", "a\nb", "/a b?n=4&m=5", "job 7", "🙂 %_*"]),
+        *({"to": "x", "tags": tags} for tags in [("a b", "n=4"), ("a b",), ("n=4", "a b"), ("long tag " * 20,)]),
+        *({"to": "x", "box": box} for box in [{"a b": 1, "c": None}, {"a b": 1}]),
+        # The list cuts a long value, a long line, and a payload that it doesn't read to its end.
+        *({"to": "many words " * 9, "size": size} for size in (2, 3)),
+        {"to": "\\" * 80, "size": 4},
+        {"to": "y" * 70, "tags": ("z" * 70,), "box": {"cut in this name " * 3: 1}},
+        {"to": "see /a?n=4 and " * 200},
+    ]
+    for id in [ship.enqueue(**call).id for call in calls]:
+        search = shown_arguments(ada, id)
+        assert listed(ada, f"/jobs?{urlencode({'search': search})}") == [id], search
+
+
+@pytest.mark.sql
+def test_search_finds_a_job_as_its_page_and_the_list_name_it(
+    app: App, ada: Visitor, table: JobTable
+) -> None:  # contract: D5, O1
+    id = app.declared_jobs["shop.invoice"].enqueue(1).id
+    table.add(job="shop.jobs.other", payload=f'{{"order":{id}}}')
+    for search in f"job {id}", f"Job #{id}", f"shop.invoice {id}", f"invoice job {id},":
+        assert listed(ada, f"/jobs?{urlencode({'search': search})}") == [id], search
+    assert f"The job with this id: shop.invoice {id}" in ada.text(f"/jobs?search=job+{id}")
+
+    [dead] = table.dead(error_summary='no card for name="Jörg Müller" at this partner, so it was refused')
+    [cut] = re.findall(r"no card .*?(?:…|\.\.\.)", ada.text("/jobs"))
+    assert listed(ada, f"/jobs?{urlencode({'search': cut})}") == [dead]
+
+
+def test_an_empty_list_names_its_filter(app: App, ada: Visitor) -> None:  # contract: D5
+    with app.batch(then=app.declared_jobs["shop.summary"]) as batch:
+        id = app.declared_jobs["shop.invoice"].using(batch=batch).enqueue(1).id
+    app.queues.pause("mail", by="ann")
+    assert "Zed hasn't changed anything in the last 90 days." in ada.text("/audit?by=Zed")
+    assert "There are no older entries." in ada.text("/audit?after=1")
+    assert "There are no older batches." in ada.text(f"/batches?after={batch.id}")
+    assert "No older job matches." in ada.text(f"/jobs?after={id}")
+    assert "No older job matches." in ada.text(f"/jobs?state=due&after={id}")
+    assert "There were no attempts of job shop.invoice in" in ada.text("/charts?job=shop.invoice")
+    assert "There were no attempts in queue mail in" in ada.text("/charts?queue=mail")
+    assert "No schedule matches." in ada.text("/schedules?after=z")
+
+
 @pytest.mark.sql
 def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> None:  # contract: D5, D3
     invoice = app.declared_jobs["shop.invoice"]
