@@ -66,7 +66,7 @@ def pause(
       rowlock queues pause billing --all-schemas
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-        schemas = schemas_of_queue(scope, loaded_app, name)
+        schemas = schemas_of_queue(scope.databases, loaded_app, name)
         if len(schemas) > 1:
             confirm_all(scope, f"Pause queue {name!r}", all_schemas=all_schemas)
         changes = scope.each(lambda each: loaded_app.queues.pause(name, by=by, detached=True, database=each), schemas)
@@ -98,7 +98,7 @@ def resume(
       rowlock queues resume billing newsroom.main:app
     """
     with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
-        schemas = scope.databases if all_schemas else schemas_of_queue(scope, loaded_app, name)
+        schemas = scope.databases if all_schemas else schemas_of_queue(scope.databases, loaded_app, name)
         if len(schemas) > 1:
             confirm_all(scope, f"Resume queue {name!r}", all_schemas=all_schemas)
         changes = scope.each(lambda each: loaded_app.queues.resume(name, by=by, detached=True, database=each), schemas)

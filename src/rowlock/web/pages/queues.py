@@ -50,7 +50,7 @@ def change_queue(page: PageContext) -> Response:
         raise HTTPException(400, "There is no such action. Reload the page, and try again.")
     if (schemas := confirmed_schemas(page)) is None:
         verb = "Pause" if is_pause else "Resume"
-        offered = schemas_of_queue(page.scope, page.views.app, name)
+        offered = schemas_of_queue(page.scope.databases, page.views.app, name)
         return ask_for_schemas(page, "/queues", f"{verb} queue {name}", verb, "name", "action", offered=offered)
     change = page.views.queues.pause if is_pause else page.views.queues.resume
     in_schemas = schemas_phrase(
