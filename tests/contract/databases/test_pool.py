@@ -4,7 +4,7 @@ import asyncio
 import gc
 import threading
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from time import monotonic
 from typing import Any
 
@@ -18,6 +18,8 @@ from rowlock import App, BatchEnded
 from rowlock.errors import DatabaseUnavailable
 from rowlock.store.connections import pool
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.connections.engines import has_worked_since
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from support.databases import Database
 from support.proxy import Proxy
 from support.urls import async_url
@@ -125,6 +127,32 @@ async def test_a_timeout_keeps_the_connections_that_have_answered(proxy: Proxy) 
             slow.cancel()
             await asyncio.wait([slow])
         assert await db.aread(ping) in old
+
+
+@pytest.mark.sql
+async def test_a_login_that_outlasts_a_restart_does_not_hide_it(proxy: Proxy) -> None:  # contract: L8, V2
+    async with store(proxy) as db:
+        proxy.stall()
+        login = asyncio.create_task(db.aread(ping))
+        await proxy.cut.wait_async()
+        since = monotonic()
+        proxy.resume()
+        await login
+        assert not await db.aread(has_worked_since, since)
+        assert await db.aread(has_worked_since, monotonic())
+
+
+@pytest.mark.sql
+async def test_a_cut_connection_that_nobody_has_used_does_not_hide_a_restart(proxy: Proxy) -> None:  # contract: L8, V2
+    async with store(proxy) as db, db.async_engine().connect() as old:
+        since = monotonic()
+        assert await db.aread(has_worked_since, since)
+        proxy.mode("reset")
+        proxy.mode("pass")
+        with suppress(*DATABASE_FAILURES):
+            await db.aread(ping)
+        assert not await db.aread(has_worked_since, since)
+        await old.invalidate()
 
 
 async def test_a_timeout_in_the_last_request_of_a_login_keeps_the_other_connections(
