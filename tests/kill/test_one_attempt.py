@@ -24,13 +24,20 @@ def polite(ctx: Context) -> None:
         ctx.raise_if_stopping()
         time.sleep(0.01)
 
+def untidy(ctx: Context) -> None:
+    try:
+        polite(ctx)
+    finally:
+        raise ConnectionError
+
 async def order(ctx: Context) -> None:
     await ctx.astep("reserve", note, "reserved")
     await ctx.astep("charge", task, ctx)
 
-for handler in (work, task, polite, order):
+for handler in (work, task, polite, untidy, order):
     jobs.job(name=handler.__name__, max_attempts=1, timeout="1h")(handler)
 jobs.job(name="process", max_attempts=1, timeout="1h", executor="process")(work)
+jobs.job(name="untidy_process", max_attempts=1, timeout="1h", executor="process")(untidy)
 """
 
 
@@ -38,7 +45,7 @@ jobs.job(name="process", max_attempts=1, timeout="1h", executor="process")(work)
 def test_an_interrupted_job_is_dead_and_may_be_half_done(kill_kit: Any, engine: sa.Engine, end: str) -> None:
     # contract: J1, M6, H4
     kit = kill_kit(
-        KINDS, job={"workers": 5}, runtime={"mode": "worker", "shutdown_ms": 300 if end == "deploy" else 60_000}
+        KINDS, job={"workers": 7}, runtime={"mode": "worker", "shutdown_ms": 300 if end == "deploy" else 60_000}
     )
     app, table = kit.module.app, Table(engine)
     ids = {job.name: job.enqueue().id for job in kit.module.jobs.jobs}
@@ -46,7 +53,10 @@ def test_an_interrupted_job_is_dead_and_may_be_half_done(kill_kit: Any, engine: 
     kit.wait_for("working", len(ids), timeout=60)
     if end != "crash":
         worker.term()
-        table.wait(lambda _: table.one("polite").state == "dead", story=kit.story)
+        table.wait(
+            lambda _: all(table.one(each).state == "dead" for each in ("polite", "untidy", "untidy_process")),
+            story=kit.story,
+        )
     if end == "deploy":
         worker.wait()
         assert app.jobs.explain(ids["work"]).reason == "worker_gone"
