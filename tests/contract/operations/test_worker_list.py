@@ -129,20 +129,16 @@ def test_a_worker_that_fell_silent_is_listed_for_an_hour(migrated_database: Data
         assert [worker.name for worker in db.run(list_)] == ["one:1"]
 
 
-def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(
-    migrated_database: Database,
-) -> None:  # contract: H4, H7
+@pytest.mark.parametrize("running", [0, 2], ids=["killed, stopping or hung", "full"])
+def test_a_job_that_a_listed_worker_skips_is_not_blamed_on_a_deploy(migrated_database: Database, running: int) -> None:
+    # contract: H4, H7
     with JobTable(migrated_database) as table:
         pair = JobVersion("a", FINGERPRINT)
         table.db.run(announce, {pair})  # by a worker that has ended a moment ago
         table.db.run(write_alive, "one:1", "1.0", {"default": 2})
         [id_] = table.add(run_at=table.now())
-
-        def why() -> Reason:
-            return table.db.run(explain, id_, {pair: KnownJob(("a",), None)}, 3_600_000).reason
-
-        assert why() is Reason.DUE
+        table.running(running, claimed_by="one:1")
         table.clock.move(seconds=6)
-        assert why() is Reason.NO_WORKER
-        table.running(2, claimed_by="one:1")
-        assert why() is Reason.DUE  # all its slots are taken
+        why = table.db.run(explain, id_, {pair: KnownJob(("a",), None)}, 3_600_000)
+        assert why.reason is Reason.DUE
+        assert "a worker may be full, stopping or gone, or may lack this job" in why.sentence
