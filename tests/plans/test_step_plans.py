@@ -13,7 +13,7 @@ from rowlock.features.steps.positions import count_positions
 from rowlock.features.steps.waking import find_unread_of, wake
 from rowlock.model.attempts.settlement import Phase, State
 from rowlock.store import schema
-from rowlock.store.admin import orphans
+from rowlock.store.admin import orphans, relatives
 from rowlock.store.admin.by_state import NEAR
 from rowlock.store.admin.counts import count_jobs
 from rowlock.store.admin.records import Filter, list_
@@ -103,6 +103,15 @@ def test_a_claimed_childs_parents_are_found_by_its_id(
     read = frozen_table.db.run(lambda conn, db: measure(conn, lambda: orphans.find(conn, db, [ids[602], ids[605]])))
     assert read.answer.keys() == {ids[601], ids[602]}
     assert max(read.rows, read.pages) <= JOBS / 8, read.plans
+
+    for find, relative in (
+        (relatives.cancelled_with, 602),
+        (relatives.replayed_with, None),
+        (relatives.waiting_parents, 600),
+    ):
+        read = frozen_table.db.run(lambda conn, db, find=find: measure(conn, lambda: find(conn, db, [ids[601]])))
+        assert read.answer == (set() if relative is None else {ids[relative]})
+        assert max(read.rows, read.pages) <= JOBS / 8, read.plans
 
 
 @pytest.mark.sql("mariadb", "mysql")

@@ -435,7 +435,7 @@ def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypat
         page.get_by_role("link", name="Jobs").click()
         page.get_by_label("Select job 1").check()
         page.get_by_role("button", name="Replay selected").click()
-        page.get_by_text("Replayed 1 of 1").wait_for()
+        page.get_by_text("1 job replayed").wait_for()
         page.get_by_role("link", name="1", exact=True).click()
         page.wait_for_url("**/ops/jobs/jobs/1")
         page.goto(f"http://127.0.0.1:{port}/ops/jobs/queues")

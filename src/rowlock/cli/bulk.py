@@ -1,10 +1,10 @@
 """The commands that change jobs, such as `rowlock jobs replay`."""
 
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -17,18 +17,17 @@ from rowlock.cli.jobs import warn_if_unknown_job
 from rowlock.cli.lookup import NEEDS_SCHEMA
 from rowlock.cli.options import Application, By, DatabaseOption, Json, with_filters
 from rowlock.cli.schemas import CHOOSE, AllSchemas, app_and_scope
-from rowlock.model.admin.job_filter import AGES, filter_in_words
+from rowlock.model.admin.job_filter import AGES, JobFilter, filter_in_words
 from rowlock.model.helpers.introspection import evaluate_signature
 from rowlock.model.helpers.validation import MAX_ID, PRIORITY_MAX, pluralize
-lazy from rowlock.admin.filters import checked_filter
+lazy from rowlock.admin.changes import JobChange, notices, skip_notice
 lazy from rowlock.admin.schemas.scope import Scope
 lazy from rowlock.admin.schemas.sums import sum_results
-lazy from rowlock.features.debounce.successors import cancel_notice
 lazy from rowlock.features.steps.outstanding_compensations import protected_jobs
-lazy from rowlock.store.admin import half_done
+lazy from rowlock.store.admin import records
+lazy from rowlock.store.admin.audit import Action
 lazy from rowlock.store.admin.bulk import BulkResult
 lazy from rowlock.store.admin.causes import causes_to_list
-lazy from rowlock.store.admin.records import Filter, JobRecord
 lazy from rowlock.store.sql_context import database_now
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
@@ -56,14 +55,16 @@ _VERBS_BY_OPTION = {
     "to": {"prioritize"},
 }
 """The options that only some verbs have."""
+_REACHED = ("descendants", "waiting_parents", "successors")
+"""The fields of `BulkResult` that count others than the selected jobs."""
 DryRun = Annotated[
     bool, typer.Option("--dry-run", description="Change nothing. Count the jobs, and list their errors.")
 ]
 Yes = Annotated[bool, typer.Option("--yes", "-y", description="Don't ask for confirmation.")]
 
 
-def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]:
-    """Create the command for `verb`. Its messages use `participle`, such as "replayed"."""
+def _build_command(verb: str, help: str) -> Callable[..., None]:
+    """Create the command for the method `verb` of `app.jobs`."""
 
     @exit_on_error
     @with_filters
@@ -85,40 +86,25 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
     ) -> None:
         ids, app = parse_ids_and_app(words, app)
         _check_selection(ids, filter, limit, runnable=runnable)
+        given = {"runnable": runnable, "restart": restart, "force": force, "to": to}
+        options = {name: value for name, value in given.items() if verb in _VERBS_BY_OPTION[name]}
         with app_and_scope(app, database, all_schemas=all_schemas) as (loaded_app, scope):
             _check_scope(scope, ids, yes=yes, all_schemas=all_schemas, dry_run=dry_run)
-            method: Callable[..., Any] = partial(getattr(loaded_app.jobs, verb), by=by, detached=True, force=force)
-            if runnable or restart:  # only `replay` takes these
-                method = partial(method, runnable=runnable, restart=restart)
-            if verb == "prioritize":
-                method = partial(method, to=to)
-            if ids and verb == "cancel":
-                _note_successors(scope, dict.fromkeys(scope.databases, ids), checked_filter(loaded_app, **filter))
-            if len(ids) > 1:
-                _change_several(scope, method, ids, verb, participle, dry_run=dry_run, yes=yes, json=json)
-                return
-            is_by_filter = not ids
-            run = partial(method, **filter) if is_by_filter else partial(method, ids[0])
-
-            if not is_by_filter and verb == "cancel":  # this returns the job's new state, and no counts
-                read = partial(loaded_app.jobs.get, ids[0], database=database)
-                _print_cancel_result(ids[0], run(dry_run=dry_run, database=database), read, dry_run=dry_run, json=json)
-                return
-
-            _note_ages(filter, yes=yes, dry_run=dry_run)
-            can_drop_compensations = restart or verb in {"purge", "cancel"}
-            if is_by_filter and can_drop_compensations and not force:
-                _note_protected(scope, partial(run, dry_run=True))
-            if dry_run:
-                results = _change_each_schema(scope, partial(run, dry_run=True), limit, participle=None)
-            elif is_by_filter and not yes:
-                results = _confirm_and_change(scope, run, checked_filter(loaded_app, **filter), limit, verb, participle)
+            change = JobChange(
+                loaded_app, scope, Action(verb), cast("JobFilter", filter), by=by, detached=True, **options
+            )
+            if len(ids) == 1:
+                _change_one(change, ids[0], dry_run=dry_run, yes=yes, json=json)
+            elif ids:
+                _change_several(change, ids, dry_run=dry_run, yes=yes, json=json)
             else:
-                _confirm_half_done(partial(run, dry_run=True, database=database), verb, yes=yes)
-                results = _change_each_schema(scope, partial(run, dry_run=False), limit, participle)
-            if is_by_filter and not any(each.count for each in results.values()):  # the job's name may be misspelt
-                warn_if_unknown_job(loaded_app, filter.get("job"))
-            _print_result(scope, results, participle, dry_run=dry_run, json=json, by_ids=not is_by_filter)
+                _note_ages(filter, yes=yes, dry_run=dry_run)
+                if (restart or verb in {"purge", "cancel"}) and not force:
+                    _note_protected(change)
+                results = _change_matching(change, limit, dry_run=dry_run, yes=yes)
+                if not any(results.values()):  # the job's name may be misspelt
+                    warn_if_unknown_job(loaded_app, filter.get("job"))
+                _print_result(change, results, dry_run=dry_run, json=json, by_ids=False)
 
     signature = evaluate_signature(change)  # Typer reads the options from it
     parameters = [each for each in signature.parameters.values() if verb in _VERBS_BY_OPTION.get(each.name, {verb})]
@@ -129,7 +115,6 @@ def _build_command(verb: str, participle: str, help: str) -> Callable[..., None]
 
 replay = _build_command(
     "replay",
-    "replayed",
     """Run dead, blocked and cancelled jobs again: they become pending, with all their attempts, and due now.
 
     Pass IDs, or at least one filter. Each filter takes one value, and all must match. If another job holds the same
@@ -158,7 +143,6 @@ replay = _build_command(
 )
 purge = _build_command(
     "purge",
-    "purged",
     """Delete dead and blocked jobs.
 
     Pass IDs, or at least one filter. Each filter takes one value, and all must match. Before it deletes several
@@ -175,7 +159,6 @@ purge = _build_command(
 )
 cancel = _build_command(
     "cancel",
-    "cancelled",
     """Cancel pending and running jobs.
 
     Pass IDs, or at least one filter. Each filter takes one value, and all must match. A pending job is cancelled at
@@ -198,7 +181,6 @@ cancel = _build_command(
 )
 run_now = _build_command(
     "run_now",
-    "made due",
     """Make scheduled and retrying jobs due now. They keep their attempt counts.
 
     Pass IDs, or at least one filter. Locks, limits and paused queues still apply. Before it changes several jobs,
@@ -212,7 +194,6 @@ run_now = _build_command(
 )
 prioritize = _build_command(
     "prioritize",
-    "prioritized",
     """Set the priority of pending jobs, to move urgent ones forward or a flood back. A job's default is 100.
 
     Pass IDs, or at least one filter. Due times, locks and limits still apply, and ordered jobs keep their order.
@@ -227,7 +208,6 @@ prioritize = _build_command(
 )
 rerun = _build_command(
     "rerun",
-    "run again",
     """Run succeeded jobs again, as new jobs with the same arguments. The new jobs belong to no batch.
 
     Pass IDs, or at least one filter. If a pending or running job, or an unfinished saga, has the same key, no new job
@@ -259,92 +239,71 @@ def _check_scope(scope: Scope, ids: Sequence[int], *, yes: bool, all_schemas: bo
         raise CommandError(f"There are {len(scope.databases):,} schemas. With --yes, {CHOOSE}.")
 
 
-def _change_several(
-    scope: Scope,
-    method: Callable[..., Any],
-    ids: Sequence[int],
-    verb: str,
-    participle: str,
-    *,
-    dry_run: bool,
-    yes: bool,
-    json: bool,
-) -> None:
+def _change_one(change: JobChange, id: int, *, dry_run: bool, yes: bool, json: bool) -> None:
+    """Change one job, and print the result. A person must confirm only the replay of one that may be half done."""
+    [(name, db)] = change.scope.databases.items()
+    run = partial(change.call, id, database=name)
+    effects = change.describe(name, [id])  # first, because a worker may pass the change on at once
+    if effects.half_done and not (dry_run or yes) and sys.stdin.isatty():
+        run(dry_run=True)  # raises if the job is refused
+        output.confirm(" ".join([*change.warnings(effects), "Replay anyway?"]))
+    result = run(dry_run=dry_run)
+    if isinstance(result, BulkResult):
+        result = replace(effects, unknown=result.unknown, new_ids=result.new_ids, causes=result.causes)
+        _print_result(change, {name: result}, dry_run=dry_run, json=json, by_ids=True)
+        return
+    is_worker_gone = result == "running" and db.run(records.get, id).worker_gone is not None
+    summary = f"job {id} {_after_cancel(result, is_worker_gone=is_worker_gone, dry_run=dry_run)}"
+    value = {"id": id, "state": result, **_rare_counts(effects), "dry_run": dry_run}
+    output.answer(_with_sentences(summary, change.warnings(effects)), value, json=json)
+
+
+def _change_several(change: JobChange, ids: Sequence[int], *, dry_run: bool, yes: bool, json: bool) -> None:
     """Change several jobs of one schema by their ids, and print the result. Exit with 1 if any is refused."""
-    [(name, db)] = scope.databases.items()
-    run = partial(method, database=name)
-    if yes and not dry_run:
-        result = change_each(run, ids)
+    [(name, db)] = change.scope.databases.items()
+    run = partial(change.call, database=name)
+    previewed_at = db.run(database_now)
+    allowed = ids if yes and not dry_run else change_each(partial(run, dry_run=True), ids).ids
+    if change.action in {Action.REPLAY, Action.RERUN}:  # only one dry run for all finds those that share a key
+        result = plan = change.dry_run(name, None, allowed)
     else:
-        previewed_at = db.run(database_now)
-        result = change_each(partial(run, dry_run=True), ids)
-        allowed = result.ids
-        if allowed and verb in {"replay", "rerun"}:  # only one dry run for all finds those that share a key
-            result = run(ids=allowed, dry_run=True)
-        if allowed and not dry_run:
-            _confirm(scope, verb, participle, {name: result}, by_ids=True)
-            result = change_each(unless_ended_since(db, previewed_at, run), allowed)
+        result = plan = change.describe(name, allowed)
+    if yes and not dry_run:
+        result = replace(change_each(run, allowed), **{each: getattr(plan, each) for each in _REACHED})
+    elif allowed and not dry_run:
+        _confirm(change, {name: plan}, by_ids=True)
+        result = change_each(unless_ended_since(db, previewed_at, run), allowed)
     skipped_ids = sorted({*ids} - {*result.ids})
-    _print_result(scope, {name: result}, participle, dry_run=dry_run, json=json, by_ids=True, skipped_ids=skipped_ids)
+    _print_result(change, {name: result}, dry_run=dry_run, json=json, by_ids=True, skipped_ids=skipped_ids)
     if skipped_ids:
         raise typer.Exit(1)
 
 
-def _change_each_schema(
-    scope: Scope, run: Callable[..., BulkResult], limit: int | None, participle: str | None
-) -> dict[str, BulkResult]:
-    """Run a change in each schema, up to `limit` jobs in total. Report its progress if `participle` is given."""
-    remaining = limit
+def _change_matching(change: JobChange, limit: int | None, *, dry_run: bool, yes: bool) -> Mapping[str, BulkResult]:
+    """Change the jobs that match the filter, up to `limit` in all schemas. Without `yes`, show the plan and ask."""
+    progress = partial(progress_reporter, f"jobs {change.participle}")
 
-    def change(name: str) -> BulkResult | None:
-        nonlocal remaining
-        if remaining == 0:
-            return None
-        result = run(
-            limit=remaining, database=name, progress=participle and progress_reporter(f"jobs {participle}", None)
+    def run(name: str, remaining: int | None) -> BulkResult:
+        return change.call(database=name, limit=remaining, progress=progress(None))
+
+    if yes and not dry_run:
+        return change.in_each_schema(run, limit)
+    plan = change.plan(limit)
+    if dry_run:
+        return plan.results
+    if not plan.ids:
+        may_drop_calls = change.action is Action.CANCEL and change.criteria.is_whole_key  # debounced ones, of no job
+        return change.in_each_schema(run, limit) if may_drop_calls and not change.scope.has_several else plan.results
+    _confirm(change, plan.results, by_ids=False)
+    results, skipped = change.apply(plan.ids, plan.times, progress)
+    if skipped:
+        output.note(skip_notice(skipped))
+    for name, planned in plan.results.items():  # also count the jobs that the plan has left out
+        done = results.get(name, BulkResult(0, 0))
+        results[name] = replace(
+            done, conflicts=done.conflicts + planned.conflicts, refused=done.refused + planned.refused
         )
-        remaining = remaining and remaining - result.count
-        return result
-
-    return {name: result for name, result in scope.each(change).items() if result is not None}
-
-
-def _confirm_and_change(
-    scope: Scope, run: Callable[..., BulkResult], filter: Filter, limit: int | None, verb: str, participle: str
-) -> dict[str, BulkResult]:
-    """Count the jobs and ask. Then change only the confirmed ids, because more jobs may match the filter by now."""
-    times = scope.read(database_now)
-    plans = _change_each_schema(scope, partial(run, dry_run=True), limit, None)
-    counts = {name: each.count for name, each in plans.items() if each.count}
-    if verb == "cancel":
-        _note_successors(scope, {name: each.ids for name, each in plans.items()}, filter)
-        if filter.is_whole_key and not (counts or scope.has_several):  # the key may still have debounced calls
-            return _change_each_schema(scope, run, limit, participle)
-    if counts:
-        _confirm(scope, verb, participle, plans, by_ids=False)
-
-    def change(name: str) -> BulkResult:
-        plan = plans[name]
-        progress = progress_reporter(f"jobs {participle}", plan.count)
-        changed = run(ids=plan.ids, database=name, progress=progress, previewed_at=times[name])
-        if skipped := plan.count - changed.count - changed.conflicts - changed.refused:
-            output.note(f"Skipped {pluralize(skipped, 'job')} that changed since the preview.")
-        return replace(changed, conflicts=changed.conflicts + plan.conflicts, refused=changed.refused + plan.refused)
-
-    return {name: each for name, each in plans.items() if not each.count} | scope.each(change, counts)
-
-
-def _confirm_half_done(dry_run: Callable[[], BulkResult], verb: str, *, yes: bool) -> None:
-    """Ask a person before a job that may be half done is replayed by its id. A script reads it in the result."""
-    if verb == "replay" and not yes and sys.stdin.isatty() and (count := dry_run().half_done):
-        output.confirm(f"{half_done.warning(count)} Replay anyway?")
-
-
-def _note_plan(plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
-    plan = sum_results(plans)
-    note_causes(plan.causes, by_ids=by_ids)
-    if plan.half_done:
-        output.note(half_done.warning(plan.half_done))
+    return results
 
 
 def _note_ages(filter: Mapping[str, Any], *, yes: bool, dry_run: bool) -> None:
@@ -356,31 +315,29 @@ def _note_ages(filter: Mapping[str, Any], *, yes: bool, dry_run: bool) -> None:
             output.note(f"This selects only jobs that were {label.lower()} {words}.")
 
 
-def _note_successors(scope: Scope, ids: Mapping[str, Collection[int]], filter: Filter) -> None:
-    if notice := cancel_notice({scope.databases[name]: schema_ids for name, schema_ids in ids.items()}, filter):
-        output.note(notice)
-
-
-def _note_protected(scope: Scope, dry_run: Callable[..., BulkResult]) -> None:
+def _note_protected(change: JobChange) -> None:
     def count_skipped(name: str) -> int:
-        ids = scope.databases[name].run(protected_jobs)
-        forced, plain = (dry_run(ids=ids, database=name, force=force) for force in (True, False))
+        ids = change.scope.databases[name].run(protected_jobs)
+        forced, plain = (change.call(ids=ids, database=name, dry_run=True, force=force) for force in (True, False))
         return forced.count + forced.conflicts - plain.count - plain.conflicts - plain.refused
 
-    if (count := sum(scope.each(count_skipped).values())) > 0:
+    if (count := sum(change.scope.each(count_skipped).values())) > 0:
         output.note(f"Skipping {pluralize(count, 'job')}, to keep the work of unfinished sagas. --force drops that.")
 
 
-def _confirm(scope: Scope, verb: str, participle: str, plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
+def _confirm(change: JobChange, plans: Mapping[str, BulkResult], *, by_ids: bool) -> None:
+    total = sum_results(plans)
     counts = {name: each.count for name, each in plans.items() if each.count}
-    jobs = pluralize(sum(counts.values()), "job")
-    if scope.has_several:
+    jobs = pluralize(total.count, "job")
+    if change.scope.has_several:
         jobs += f" in {pluralize(len(counts), 'schema')}"
-    require_terminal(f"{jobs} would be {participle}")
-    if scope.has_several:
+    if warnings := change.warnings(total):
+        output.note(" ".join(warnings))
+    require_terminal(f"{jobs} would be {change.participle}")
+    if change.scope.has_several:
         output.note(_format_schema_counts(counts))
-    _note_plan(plans, by_ids=by_ids)
-    output.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?")
+    note_causes(total.causes, by_ids=by_ids)
+    output.confirm(f"Run {jobs} now?" if change.action is Action.RUN_NOW else f"{change.action.capitalize()} {jobs}?")
 
 
 def _format_schema_counts(counts: Mapping[str, int]) -> str:
@@ -388,9 +345,8 @@ def _format_schema_counts(counts: Mapping[str, int]) -> str:
 
 
 def _print_result(
-    scope: Scope,
+    change: JobChange,
     results: Mapping[str, BulkResult],
-    participle: str,
     *,
     dry_run: bool,
     json: bool,
@@ -398,49 +354,40 @@ def _print_result(
     skipped_ids: Sequence[int] = (),
 ) -> None:
     result = sum_results(results)
-    counts = {name: each.count for name, each in results.items() if each.count}
-    if scope.has_several:
-        result = replace(result, new_ids=())  # an id means nothing without its schema
-    details = ", or asked to stop if running" if participle == "cancelled" else ""
-    if result.conflicts:
-        details = f". Skipped {result.conflicts}, because another active job has the same key"
-    if result.refused:
-        reasons = "past the point of no return, with an abandoned handler, or locked by another transaction"
-        details += f". Skipped {pluralize(result.refused, 'saga')} {reasons}"
-    if result.unknown:
-        details += (
-            f". This program doesn't know the name or signature of {result.unknown} of them. Deploy one that does"
-        )
-    if result.half_done:
-        details += f". {result.half_done:,} of them may be half done, so check what the replay repeats"
-    if len(result.new_ids) == 1:
-        details = f" as job {result.new_ids[0]}{details}"
-    if scope.has_several and counts:
-        details += f" ({_format_schema_counts(counts)})"
-    schemas = {"schemas": counts} if scope.has_several else {}
-    new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
-    rare = {name: count for name in ("unknown", "refused", "half_done") if (count := getattr(result, name))}
+    summary = change.summary(result.count, dry_run=dry_run)
+    sentences = [*notices(result), *change.warnings(result)]
+    value: dict[str, object] = {"count": result.count, "conflicts": result.conflicts, **_rare_counts(result)}
     if skipped_ids:
-        details += f". Not {participle}: {', '.join(map(str, skipped_ids))}"
-        rare["skipped_ids"] = skipped_ids
+        sentences.append(f"Not {change.participle}: {', '.join(map(str, skipped_ids))}.")
+        value["skipped_ids"] = skipped_ids
     if not json:
         note_causes(result.causes, by_ids=by_ids)
     elif causes_to_list(result.causes)[0]:
-        rare["causes"] = list(map(asdict, result.causes))
-    output.answer(
-        f"{pluralize(result.count, 'job')} {'would be ' if dry_run else ''}{participle}{details}",
-        {"count": result.count, "conflicts": result.conflicts, **rare, **new_ids, **schemas, "dry_run": dry_run},
-        json=json,
-    )
+        value["causes"] = list(map(asdict, result.causes))
+    if change.scope.has_several:  # an id means nothing without its schema
+        value["schemas"] = counts = {name: each.count for name, each in results.items() if each.count}
+        summary += f" ({_format_schema_counts(counts)})" if counts else ""
+    elif result.new_ids:
+        value["new_ids"] = result.new_ids
+        summary += f" as job {result.new_ids[0]}" if len(result.new_ids) == 1 else ""
+    output.answer(_with_sentences(summary, sentences), value | {"dry_run": dry_run}, json=json)
 
 
-def _print_cancel_result(id: int, state: str, read: Callable[[], JobRecord], *, dry_run: bool, json: bool) -> None:
+def _rare_counts(result: BulkResult) -> dict[str, int]:
+    return {name: count for name in ("unknown", "refused", "half_done", *_REACHED) if (count := getattr(result, name))}
+
+
+def _with_sentences(summary: str, sentences: Sequence[str]) -> str:
+    return f"{summary}. {' '.join(sentences)}" if sentences else summary
+
+
+def _after_cancel(state: str, *, is_worker_gone: bool, dry_run: bool) -> str:
+    """Return what is true of a job after a cancel by its id, which has returned `state`."""
     verb = "would be" if dry_run else "is"
-    message = f"is running, and its worker {verb} asked to stop it" if state == "running" else f"{verb} {state}"
-    if state == "running" and read().worker_gone:
-        message = f"has lost its worker, and {'would' if dry_run else 'will'} be cancelled when its lease has ended"
-    elif state == "pending":
-        message = f"{verb} compensating. `jobs explain` says how far it is, and whether it needs a person"
-    elif state == "dead":
-        message = "is dead, and its compensations have begun already. `jobs explain` says how far they are"
-    output.answer(f"job {id} {message}", {"id": id, "state": state, "dry_run": dry_run}, json=json)
+    if is_worker_gone:
+        return f"has lost its worker, and {'would' if dry_run else 'will'} be cancelled when its lease has ended"
+    return {
+        "running": f"is running, and its worker {verb} asked to stop it",
+        "pending": f"{verb} compensating. `jobs explain` says how far it is, and whether it needs a person",
+        "dead": "is dead, and its compensations have begun already. `jobs explain` says how far they are",
+    }.get(state, f"{verb} {state}")

@@ -1,7 +1,8 @@
 """The list of jobs in Django's admin. It reads `app.jobs`, because a `ChangeList` would count the whole table."""
 
 from contextvars import copy_context
-from functools import wraps
+from datetime import UTC, datetime
+from functools import partial, wraps
 from typing import Any
 
 from django.contrib import admin, messages
@@ -14,12 +15,15 @@ from rowlock.django.models import Job
 from rowlock.django.views import access_of, is_in_tenant, non_atomic
 from rowlock.errors import ArgumentError, RowlockError
 from rowlock.web.notices import NOT_LOGGED_IN
+lazy from rowlock.admin.changes import JobChange, Plan, notices
+lazy from rowlock.admin.schemas.scope import Scope
 lazy from rowlock.django.application import get_app
 lazy from rowlock.django.task_job import django_time
 lazy from rowlock.model.attempts.settlement import State
-lazy from rowlock.model.helpers.validation import parsed_id
+lazy from rowlock.model.helpers.validation import parsed_id, pluralize
+lazy from rowlock.store.admin.audit import Action
 lazy from rowlock.store.admin.records import Page, state_with_warning
-lazy from rowlock.store.connections.registry import current_or_main_schema
+lazy from rowlock.store.connections.registry import database_to_list
 
 PAGE_SIZE = 100
 FAILING = "failing"
@@ -57,8 +61,7 @@ class JobAdmin(admin.ModelAdmin):
             raise PermissionDenied
         _refuse_repeated_parameters(request)
         if request.method == "POST":
-            self._apply(request, access.name)
-            return HttpResponseRedirect(request.get_full_path())
+            return self._change(request, access.name) or HttpResponseRedirect(request.get_full_path())
         filters = {name: value for name in ("state", "job") if (value := request.GET.get(name, "").strip())}
         after = _id(request.GET["after"]) if request.GET.get("after") else None
         status = 200
@@ -85,40 +88,46 @@ class JobAdmin(admin.ModelAdmin):
         }
         return TemplateResponse(request, "admin/rowlock/job/list.html", context, status=status)
 
-    def _apply(self, request: Any, by: str) -> None:
+    def _change(self, request: Any, by: str) -> TemplateResponse | None:
+        """Apply the action to the selected jobs. If its plan has warnings, return a page that asks first."""
         app = get_app()
         ids = [_id(each) for each in request.POST.getlist("id")]
-        actions: dict[str, tuple[Any, str, str]] = {
-            "replay": (
-                app.jobs.replay,
-                "Replayed {} of {} selected.",
-                "Only dead and blocked jobs can be replayed, if their key is free.",
-            ),
-            "cancel": (
-                app.jobs.cancel,
-                "Cancelled {} of {} selected, or asked them to stop. A running job may still finish.",
-                "Only pending and running jobs can be cancelled.",
-            ),
-        }
-        if not ids or request.POST.get("action") not in actions:
+        if not ids or (action := request.POST.get("action")) not in {Action.REPLAY, Action.CANCEL}:
             messages.warning(request, "Select jobs and an action first.")
-            return
-        change, template, rule = actions[request.POST["action"]]
+            return None
         app.load_tasks()
+        db = database_to_list(app.databases, None)
+        change = JobChange(app, Scope([db]), Action(action), {}, by=by)
         try:
+            if previewed_at := request.POST.get("previewed_at"):
+                times = {db.declared_name: _time(previewed_at)}
+            else:
+                plan = change.plan(dry_run=partial(change.dry_run, ids=ids))
+                if change.warnings(plan.total):
+                    return self._confirmation(request, change, plan, len(ids))
+                times = plan.times
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
-            with current_or_main_schema():
-                result = copy_context().run(change, ids=ids, by=by)
+            results, skipped = copy_context().run(change.apply, {db.name: ids}, times)
         except RowlockError as error:
             messages.error(request, str(error))
-            return
-        summary = template.format(result.count, len(ids))
-        if result.half_done:
-            messages.warning(request, f"{result.half_done} of the replayed jobs may be half done, and repeat work.")
-        if result.count == len(ids):
-            messages.success(request, summary)
-        else:
-            messages.warning(request, f"{summary} {rule}")
+            return None
+        result = results[db.name]
+        level = messages.SUCCESS if result.count == len(ids) else messages.WARNING
+        messages.add_message(request, level, change.report(result, skipped))
+        return None
+
+    def _confirmation(self, request: Any, change: JobChange, plan: Plan, selected: int) -> TemplateResponse:
+        [previewed_at] = plan.times.values()
+        context = {
+            **self.admin_site.each_context(request),
+            "title": f"{change.action.capitalize()} {plan.total.count} of {pluralize(selected, 'selected job')}?",
+            "opts": self.opts,
+            "sentences": [*change.warnings(plan.total), *notices(plan.total)],
+            "action": change.action,
+            "ids": plan.total.ids,
+            "previewed_at": previewed_at.isoformat(),
+        }
+        return TemplateResponse(request, "admin/rowlock/job/confirm.html", context)
 
 
 def _job_filter(filters: dict[str, str]) -> dict[str, Any]:
@@ -140,3 +149,10 @@ def _id(text: str) -> int:
     if (id := parsed_id(text)) is None:
         raise BadRequest("A job's id must be a number.")
     return id
+
+
+def _time(text: str) -> datetime:
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC)
+    except ValueError, OverflowError:
+        raise BadRequest("The time of the preview is damaged. Select the jobs again.") from None

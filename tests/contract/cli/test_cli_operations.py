@@ -193,7 +193,7 @@ def test_a_refused_id_is_explained_and_the_others_are_changed(
     plan = cli(*replay, "--dry-run", "--json")
     assert (plan.code, plan.json["count"], plan.json["skipped_ids"]) == (1, 2, skipped)
     result = cli(*replay, *(() if asks else ("--yes",)))
-    assert (result.code, result.out) == (1, f"2 jobs replayed. Not replayed: {', '.join(map(str, skipped))}\n")
+    assert (result.code, result.out) == (1, f"2 jobs replayed. Not replayed: {', '.join(map(str, skipped))}.\n")
     for why in ("No job has the id 9999", f"Job {pending} can't be replayed", f"job {first} has the same key"):
         assert result.err.count(why) == 1
     assert questions == (["Replay 2 jobs?"] if asks else [])
@@ -244,7 +244,7 @@ def test_a_conflict_is_reported(cli: Cli, table: JobTable) -> None:  # contract:
     [old] = table.dead(key="k")
     [holder] = table.add(key="k")
     assert cli("jobs", "replay", "--state", "dead", "--yes").out == (
-        "0 jobs replayed. Skipped 1, because another active job has the same key\n"
+        "0 jobs replayed. Left out: 1 job whose key is taken, by an active job or by an older one of the selection.\n"
     )
     assert f"job {holder}" in cli("jobs", "replay", str(old)).sentence
 

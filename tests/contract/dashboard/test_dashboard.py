@@ -552,7 +552,7 @@ def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
     table.change(no_longer_matches, queue="other")
     newer = add(2, queue="mail")
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', preview))
-    assert "Skipped 1 job that changed since the preview" in ada.text_after(ada.post("/change", **fields))
+    assert "Skipped 1 job that changed in the meantime" in ada.text_after(ada.post("/change", **fields))
     assert [row.id for row in table.rows() if row.state == state] == [matches_later, no_longer_matches, *newer]
 
 
@@ -582,7 +582,7 @@ def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Vis
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
     assert "1 job replayed." in ada.text_after(ada.post("/change", **fields))
     said = ada.text_after(ada.post("/change", action="replay", id=taken))
-    assert "0 jobs replayed. 1 job couldn't be changed, because another job has the same key." in said
+    assert "0 jobs replayed. Left out: 1 job whose key is taken" in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
 

@@ -127,19 +127,19 @@ def test_a_preview_lists_only_the_causes_of_jobs_that_it_changes(app: App, table
     # contract: D2
     [first] = table.dead(error_summary="oldest")
     table.dead(error_summary="a saga", compensation="outstanding")
-    table.dead(error_summary="key is taken", key="k")
+    table.dead(error_summary="has a twin", key="k")
     table.add(key="k")
     [last] = table.dead(2, error_summary="newest")[1:]
 
     def messages(change: Any, **options: Any) -> set[str]:
         return {each.message for each in change(state="dead", dry_run=True, **options).causes}
 
-    assert messages(app.jobs.purge) == {"oldest", "key is taken", "newest"}
+    assert messages(app.jobs.purge) == {"oldest", "has a twin", "newest"}
     assert messages(app.jobs.replay) == {"oldest", "a saga", "newest"}
     assert messages(app.jobs.cancel) == {"a saga"}
     assert messages(app.jobs.purge, limit=1) == {"oldest"}
     assert "a saga" not in ada.text("/change?action=purge&state=dead")
-    assert "key is taken" not in ada.text("/change?action=replay&state=dead")
+    assert "has a twin" not in ada.text("/change?action=replay&state=dead")
     chosen = links(ada, f"/change?action=purge&id={first}&id={last}", "Only these")
     assert ["Purge 1 job?" in ada.text(each) for each in chosen] == [True, True]
 
@@ -253,7 +253,7 @@ def test_a_button_skips_the_jobs_that_have_died_again_since_its_preview(
     while response.status_code == 200:  # the purge takes two requests
         [form] = [each for each in targets_in("/change", response.text) if "previewed" in dict(each.fields)]
         response = ada.post("/change", **dict(form.fields))
-    assert "Skipped 2 jobs that changed since the preview" in ada.text_after(response)
+    assert "Skipped 2 jobs that changed in the meantime" in ada.text_after(response)
     assert [row.id for row in table.rows() if row.state == "dead"] == [first, last]
 
 

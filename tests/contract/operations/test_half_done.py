@@ -15,8 +15,9 @@ from rowlock.store.admin.failures import failure_groups
 from support.cli import Result, commands
 from support.jobtable import JobTable
 from support.live import Live
+from support.stops import is_asked_to_stop
 from support.visitor import Visitor, by_name
-from support.waiting import wait_until_async
+from support.waiting import wait_until, wait_until_async
 
 Cli = Callable[..., Result]
 CRASHED = {"error_category": "attempts_exhausted", "attempt": 1}
@@ -46,7 +47,8 @@ def warnings(app: App, cli: Cli, id: int) -> set[bool]:
     answers = {"half done" in text for text in texts}
     answers |= {record.may_be_half_done, app.jobs.replay(id, dry_run=True).half_done == 1}
     answers |= {cli("jobs", "replay", *options, "--dry-run", "--json").json.get("half_done") == 1}
-    answers |= {"Replay…" in visitor.text(f"/jobs/{id}")}  # it leads to the preview
+    if not app.jobs.replay(id, dry_run=True).descendants:  # with those, it always leads to the preview
+        answers |= {"Replay…" in visitor.text(f"/jobs/{id}")}
     return answers | {each.half_done == 1 for each in app.jobs.failures() if each.job == record.job}
 
 
@@ -89,6 +91,58 @@ async def test_a_cancelled_job(
         await live.app.jobs.acancel(id)
         assert (await live.ended(id)).state == "cancelled"
     assert await asyncio.to_thread(warnings, live.app, cli_of(live.app), id) == {is_half_done}
+
+
+@pytest.mark.sql("postgresql", "mariadb", "mysql")
+@pytest.mark.parametrize("end", ["shutdown", "cancel", "crash", "error", "error in its clean-up"])
+async def test_a_replay_that_is_cancelled_changes_nothing(
+    live_factory: Callable[..., Live], cli_of: Callable[[App], Cli], end: str
+) -> None:  # contract: H4, O2
+    live = live_factory(runtime={"shutdown_ms": 20_000})
+
+    @live.jobs.job(name="pay", max_attempts=1, timeout=60)
+    def pay(ctx: Context) -> None:
+        if end == "error":
+            raise ConnectionError
+        if end == "cancel":
+            live.app.jobs.cancel(ctx.id)
+        else:
+            live.app.stop()
+        wait_until(lambda: is_asked_to_stop(ctx))
+        try:
+            ctx.raise_if_stopping()
+        finally:
+            if end == "error in its clean-up":
+                raise ConnectionError
+
+    id = pay.enqueue().id
+    if end == "crash":
+        now = live.row(id).created_at
+        live.change(id, state="running", attempt=1, token="0" * 32, claimed_at=now, lease_expires_at=now)
+    async with live.worker():
+        await live.ended(id)
+    cli = cli_of(live.app)
+    assert await asyncio.to_thread(warnings, live.app, cli, id) == {end != "error"}
+    if end == "error in its clean-up":
+        assert live.app.jobs.get(id).error_summary.endswith("which then raised ConnectionError")
+    live.app.jobs.replay(id)
+    live.app.jobs.cancel(id)
+    assert await asyncio.to_thread(warnings, live.app, cli, id) == {end != "error"}
+
+
+async def test_a_workflow_that_has_gone_on_after_a_crash_is_not_half_done(live: Live) -> None:  # contract: H4
+    @live.jobs.job(name="remind", max_attempts=3, timeout=60, backoff=0.001)
+    def remind(ctx: Context) -> None:
+        if not live.app.jobs.attempts(ctx.id):
+            raise HandlerKilled("its process is gone")
+        ctx.step("first", int)
+        ctx.sleep("pause", "1d")
+
+    id = remind.enqueue().id
+    async with live.worker():
+        await wait_until_async(lambda: live.app.jobs.get(id).waits_for and len(live.events_of("settled")) == 2)
+    live.app.jobs.cancel(id)
+    assert not live.app.jobs.get(id).may_be_half_done
 
 
 @pytest.mark.parametrize("error", [HandlerKilled, ConnectionError])
@@ -162,4 +216,4 @@ def test_a_group_counts_its_half_done_jobs(
         monkeypatch.setattr(sys, "stdin", terminal)
         assert f"{count} may be half done" in cli_of(app)("jobs", "replay", *selection).err
         assert table.row(first).state == "dead"
-    assert "2 of them may be half done" in cli_of(app)("jobs", "replay", "--state", "dead", "--yes").out
+    assert "2 jobs may be half done" in cli_of(app)("jobs", "replay", "--state", "dead", "--yes").out

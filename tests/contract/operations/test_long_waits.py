@@ -97,8 +97,8 @@ def test_a_cancel_says_what_becomes_of_a_successor(
         assert dropped in ada.text("/change?action=cancel&key=doc")
         assert dropped in cli("jobs", "cancel", "--job", "flaky", "--key", "doc").err
         assert "will still run" in ada.text("/change?action=cancel&key=doc&state=pending")
-        assert words in cli("jobs", "cancel", str(id)).err
-        assert words not in cli("jobs", "cancel", str(plain)).err
+        assert words in cli("jobs", "cancel", str(id)).out
+        assert words not in cli("jobs", "cancel", str(plain)).out
         assert cli("jobs", "cancel", "--key", "doc").code == 0  # only the successor is left, so nothing is to confirm
         t.advance(2)
         assert t.drain() == 0

@@ -256,7 +256,7 @@ def test_a_bulk_cancel_counts_the_sagas_past_their_point(
 ) -> None:  # contract: O4
     for query in ("action=cancel&state=pending", "action=compensate&state=dead"):
         assert "Left out: 1 job past the point" in ada.text(f"/change?{query}")
-    assert "Skipped 1 saga past the point" in cli("jobs", "cancel", "--key", "shipping").out
+    assert "Left out: 1 job past the point" in cli("jobs", "cancel", "--key", "shipping").out
     assert '"refused": 1' in cli("jobs", "cancel", "--state", "dead", "--yes", "--json").out
     assert "point of no return" in cli("jobs", "explain", str(ids["unshipped"])).out
 

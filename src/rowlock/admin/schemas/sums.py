@@ -141,6 +141,9 @@ def sum_results(by_schema: Mapping[str, BulkResult]) -> BulkResult:
         refused=sum(each.refused for each in results),
         half_done=sum(each.half_done for each in results),
         causes=sum_causes(cause for each in results for cause in each.causes),
+        descendants=sum(each.descendants for each in results),
+        waiting_parents=sum(each.waiting_parents for each in results),
+        successors=sum(each.successors for each in results),
     )
 
 

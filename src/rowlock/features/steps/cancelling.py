@@ -95,7 +95,7 @@ def _cancel_page(conn: Connection, db: Database, parent: Parent, after: int) -> 
     # A job that existed already, with a child's key, goes on, unless it was created as a child, too.
     own = [row for row in rows if row.batch_id == parent.batch or row.creator_id is not None]
     states = {row.id: row.state for row in own if _needs_cancel(row)}
-    audit = AuditContext({"parent": parent.id}, None)
+    audit = AuditContext({"parent": parent.id}, f"job {parent.id}")
     has_cancelled = bool(states and cancel_or_request(conn, db, states, audit, None, Filter()).changed)
     return _Page([row.id for row in own], rows[-1].id if len(rows) == PAGE else None, has_cancelled)
 

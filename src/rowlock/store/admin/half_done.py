@@ -13,6 +13,7 @@ from rowlock.model.attempts.settlement import ErrorCategory
 from rowlock.model.helpers.batched import batched
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.error_text import class_path
+from rowlock.store.admin.relatives import CHUNK, REPLAYS_CHILDREN, is_unresolved
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST
 from rowlock.store.sql_context import SqlContext
@@ -20,13 +21,8 @@ from rowlock.store.sql_text import uncached
 
 type DeadErrors = Collection[tuple[str | None, str | None]] | None
 """The category and the error class of each group of dead jobs, or None if they aren't all known."""
-_CHUNK = 1_000
 _CRASHED = ErrorCategory.ATTEMPTS_EXHAUSTED
 _KILLED = class_path(HandlerKilled)
-
-
-def _is_unresolved(job: str) -> str:
-    return f"{job}.state IN ('dead', 'blocked', 'cancelled') AND coalesce({job}.compensation, '') <> 'done'"
 
 
 def interruptions(job: str, errors: DeadErrors) -> list[str]:
@@ -46,30 +42,33 @@ def _was_interrupted(job: str) -> str:
     """Return the SQL condition that the job with this table name or alias was cut off in its work.
 
     Either it must not start twice, and a shutdown, an outage or a crash has ended it. Or it was cancelled during an
-    attempt, or after its only attempt had begun.
+    attempt, after its only attempt had begun, or after the replay of such a job, before it could start again.
     """
     was_hit = f"({job}.error_category = '{_CRASHED}' OR {job}.error_class = '{_KILLED}')"
     # A Celery task that must not start twice is given up before it has used its `SPARE_ATTEMPTS`.
     must_start_once = f"({job}.max_attempts = 1 OR {job}.attempt < {job}.max_attempts)"
     last_outcome = f"(SELECT a.outcome FROM rowlock_attempt a WHERE a.job_id = {job}.id ORDER BY a.id DESC LIMIT 1)"
     had_begun = f"{job}.attempt > 0 AND ({job}.max_attempts = 1 OR {last_outcome} IN ('cancelled', '{LOST}'))"
+    # A replay resets the job's attempts, but `claimed_at` stays until the next claim.
+    was_replayed = (
+        f"EXISTS (SELECT 1 FROM rowlock_attempt a WHERE a.job_id = {job}.id AND a.started_at = {job}.claimed_at"
+        f" AND a.attempt > {job}.attempt AND (a.outcome IN ('cancelled', '{LOST}') OR a.error_class = '{_KILLED}'))"
+    )
     return (
-        f"({_is_unresolved(job)} AND (({job}.state = 'dead' AND {was_hit} AND {must_start_once})"
-        f" OR ({job}.state = 'cancelled' AND {had_begun})))"
+        f"({is_unresolved(job)} AND (({job}.state = 'dead' AND {was_hit} AND {must_start_once})"
+        f" OR ({job}.state = 'cancelled' AND ({had_begun} OR {was_replayed}))))"
     )
 
 
-_HAS_CHILDREN = "s.batch_id IS NOT NULL AND s.status IN ('waiting', 'again', 'failed')"
-"""The condition that a replay, at least one with `force`, replays the failed children or compensation of step `s`."""
 _FAMILIES = f"""
 rowlock_step s JOIN rowlock_job parent ON parent.id = s.job_id JOIN rowlock_batch_job m ON m.batch_id = s.batch_id
   JOIN rowlock_job child ON child.id = m.job_id
- WHERE {_HAS_CHILDREN} AND {_is_unresolved("parent")} AND {_is_unresolved("child")}"""
+ WHERE {REPLAYS_CHILDREN} AND {is_unresolved("parent")} AND {is_unresolved("child")}"""
 
 
 def warning(count: int) -> str:
     """Return the sentence for a number of such jobs."""
-    return f"{pluralize(count, 'job')} may be half done, so check what a replay would repeat."
+    return f"{pluralize(count, 'job')} may be half done, so check what a replay repeats."
 
 
 def is_interrupted(conn: Connection, db: SqlContext, id: int) -> bool:
@@ -78,7 +77,8 @@ def is_interrupted(conn: Connection, db: SqlContext, id: int) -> bool:
 
 
 def _interrupted_jobs(db: SqlContext, ids: Sequence[int]) -> str:
-    jobs = db.dialect.select_jobs("id, state, compensation, error_category, error_class, attempt, max_attempts", ids)
+    columns = "id, state, compensation, error_category, error_class, attempt, max_attempts, claimed_at"
+    jobs = db.dialect.select_jobs(columns, ids)
     return f"SELECT id, 0 FROM ({jobs}) AS own WHERE {_was_interrupted('own')}"
 
 
@@ -104,8 +104,8 @@ def among(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
 
 def _look_down(conn: Connection, db: SqlContext, ids: Collection[int]) -> Iterable[Any]:
     """Yield `(id, 0)` if a job or its child was interrupted, and `(id, child)` for a child with failed children."""
-    is_parent = f"EXISTS (SELECT 1 FROM rowlock_step s WHERE s.job_id = child.id AND {_HAS_CHILDREN})"
-    for part in batched(sorted(ids), _CHUNK):
+    is_parent = f"EXISTS (SELECT 1 FROM rowlock_step s WHERE s.job_id = child.id AND {REPLAYS_CHILDREN})"
+    for part in batched(sorted(ids), CHUNK):
         these = db.dialect.in_ids(part)
         statement = f"""
 {_interrupted_jobs(db, part)}
@@ -128,5 +128,5 @@ def ancestors(conn: Connection, db: SqlContext, errors: DeadErrors) -> list[Any]
         statement = f"SELECT DISTINCT {columns} FROM {_FAMILIES} AND {not_itself} AND {conditions.pop()}"
         new = {row.id: row for row in fetch(conn, uncached(statement)) if row.id not in found}
         found |= new
-        conditions += [f"m.job_id {db.dialect.in_ids(part)}" for part in batched(sorted(new), _CHUNK)]
+        conditions += [f"m.job_id {db.dialect.in_ids(part)}" for part in batched(sorted(new), CHUNK)]
     return list(found.values())

@@ -1,12 +1,11 @@
-"""What a preview says about the jobs that it will change: their causes, and how many may be half done."""
+"""The causes of the jobs that a preview will change."""
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from rowlock.model.admin.job_filter import JobFilter
-from rowlock.store.admin import half_done
-from rowlock.store.admin.causes import Cause, causes_of, causes_to_list, sum_causes
+from rowlock.store.admin.causes import Cause, causes_to_list
 from rowlock.store.admin.explain import HIDDEN
 from rowlock.web.page import PageContext
 from rowlock.web.pages.parameters import filter_params
@@ -19,10 +18,8 @@ class CauseList(NamedTuple):
     others: int
 
 
-def previewed_causes(page: PageContext, previewed: Mapping[str, list[int]], filter: JobFilter) -> CauseList:
+def previewed_causes(page: PageContext, causes: Sequence[Cause], filter: JobFilter) -> CauseList:
     """Return the causes of the previewed jobs, as this user may see them."""
-    by_schema = page.scope.each(lambda name: page.scope.databases[name].run(causes_of, previewed[name]), previewed)
-    causes = sum_causes(cause for each in by_schema.values() for cause in each)
 
     def row(cause: Cause) -> tuple[Cause, str | None]:
         only = cause.filter
@@ -37,10 +34,3 @@ def previewed_causes(page: PageContext, previewed: Mapping[str, list[int]], filt
 
     listed, others = causes_to_list(causes)
     return CauseList(list(map(row, listed)), others)
-
-
-def half_done_warning(page: PageContext, previewed: Mapping[str, list[int]]) -> str | None:
-    """Return the warning for a replay of these jobs, or None if none of them may be half done."""
-    found = page.scope.each(lambda name: page.scope.databases[name].run(half_done.among, previewed[name]), previewed)
-    count = sum(map(len, found.values()))
-    return half_done.warning(count) if count else None

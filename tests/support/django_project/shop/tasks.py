@@ -208,6 +208,11 @@ def fulfil(in_atomic=False):
 
 
 @task
+def waits_for_children():
+    rowlock.current_context().children("parts", [echo.using(delay="1d").prepare() for _ in range(2)])
+
+
+@task
 def sell(in_step):
     ctx = rowlock.current_context()
     ctx.transaction("payout", lambda: echo.enqueue().id) if in_step else echo.enqueue()

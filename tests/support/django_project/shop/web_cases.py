@@ -1,5 +1,6 @@
 """The admin and the dashboard, through Django's test clients."""
 
+import re
 from io import StringIO
 from unittest.mock import patch
 
@@ -17,6 +18,10 @@ from rowlock.django.testing import drain
 from shop import tasks
 
 LIST = "/admin/rowlock/job/"
+
+
+def confirmation(response):
+    return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', response.text))
 
 
 class Permissions(TestCase):  # contract: G3, G6
@@ -119,7 +124,7 @@ class Permissions(TestCase):  # contract: G3, G6
     def test_a_cancel_does_not_promise_that_a_running_task_stops(self):  # contract: D2
         self.grant("change_job")
         response = self.client.post(LIST, {"action": "cancel", "id": self.id}, follow=True)
-        self.assertContains(response, "Cancelled 1 of 1 selected, or asked them to stop")
+        self.assertContains(response, "1 job cancelled, or asked to stop if running")
 
     def test_the_list_and_a_replay_say_that_a_job_may_be_half_done(self):  # contract: H4, D3
         self.grant("change_job")
@@ -133,8 +138,27 @@ class Permissions(TestCase):  # contract: G3, G6
         self.grant("view_payload")
         self.assertContains(self.client.get(LIST), "private-message")
         response = self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True)
-        self.assertContains(response, "1 of the replayed jobs may be half done")
+        self.assertContains(response, "1 job may be half done")
+        assert app.jobs.get(self.id).state == "dead"
+        assert self.client.post(LIST, confirmation(response) | {"previewed_at": "now"}).status_code == 400
+        too_old = confirmation(response) | {"previewed_at": "2000-01-01T00:00:00+00:00"}  # it has died again since
+        self.assertContains(self.client.post(LIST, too_old, follow=True), "0 jobs replayed. Skipped 1 job")
+        self.assertContains(self.client.post(LIST, confirmation(response), follow=True), "1 job replayed")
         self.assertNotContains(self.client.get(LIST), "half done")
+
+    def test_a_change_that_reaches_other_jobs_asks_first(self):  # contract: D2
+        self.grant("change_job")
+        id = job_id_of(tasks.waits_for_children.enqueue().id)
+        drain()
+        child = app.jobs.list(state="scheduled").items[0].id
+        response = self.client.post(LIST, {"action": "cancel", "id": child})
+        self.assertContains(response, "1 waiting parent job may fail")
+        response = self.client.post(LIST, {"action": "cancel", "id": [id, self.id]})
+        self.assertContains(response, "Cancel 1 of 2 selected jobs?")
+        self.assertContains(response, "also cancels up to 2 child jobs")
+        assert app.jobs.get(id).state == "pending"
+        self.client.post(LIST, confirmation(response))
+        assert app.jobs.get(id).state == "cancelled"
 
     def test_a_wrong_filter_returns_to_its_form(self):  # contract: D2
         self.grant("view_job")
@@ -159,7 +183,9 @@ class Permissions(TestCase):  # contract: G3, G6
         assert self.client.post(LIST, {"action": "cancel", "id": self.id}).status_code == 403
         self.grant("change_job")
         assert self.client.post("/ops/jobs/change", {"action": "cancel", "id": self.id}).status_code == 403  # no token
-        self.assertContains(self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True), "Replayed 0 of 1")
+        self.assertContains(
+            self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True), "0 jobs replayed. Skipped 1 job"
+        )
         assert app.jobs.get(self.id).state == "pending"
         self.client.post(LIST, {"action": "cancel", "id": self.id})
         assert tasks.echo.get_result(self.result_id).status == "FAILED"
