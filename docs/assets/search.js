@@ -26,7 +26,7 @@ const GUESS = 0.5; // a completed or corrected word
 const WHOLE_PAGE = 0.4; // the match of the section's page
 const SAME_PAGE = 0.9; // each further hit of a page
 const BACKGROUND = 0.75; // a page of these parts of the menu. It mentions many subjects that a guide explains
-const BACKGROUND_PARTS = ["Switch to Rowlock", "Is it for me?", "SQL tables", "Python API"];
+const BACKGROUND_PARTS = ["Switch to Rowlock", "To 0.2", "To 0.3", "Is it for me?", "SQL tables", "Python API"];
 
 const STOP_WORDS = new Set(
   `a ability able about above actually all allow also am an and any anyone anything are as at be because been being best better but
