@@ -1,5 +1,7 @@
+import io
 import random
 import re
+import struct
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta, timezone
 from time import process_time
@@ -12,6 +14,7 @@ from cronsim import CronSim
 from rowlock import Cron, RowlockError
 from rowlock.errors import ArgumentError
 from rowlock.features.schedules.cron_parser import FIELDS
+from rowlock.features.schedules.schedule import decode_schedule, schedule_of
 
 MINUTE = timedelta(minutes=1)
 
@@ -556,6 +559,23 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
 
 
 @pytest.mark.parametrize(
+    ("zone", "name"), [(UTC, "UTC"), *((ZoneInfo(name), name) for name in ("UTC", "Etc/UTC", "Europe/Berlin"))]
+)
+def test_a_zone_object_counts_as_its_name(zone: Any, name: str) -> None:
+    # contract: T1
+    by_object, by_name = (schedule_of(Cron("0 9 * * *", each), {}, where="test") for each in (zone, name))
+    assert (by_object.fingerprint, by_object.encode()) == (by_name.fingerprint, by_name.encode())
+    assert decode_schedule(by_object.encode()) == by_name
+    assert by_object.with_default_zone("Asia/Tokyo") == by_name
+
+
+def zone_from_file(key: str | None = None) -> ZoneInfo:
+    """Return a zone with one fixed offset, which isn't from the system's database."""
+    counts = struct.pack(">6l", 0, 0, 0, 0, 1, 4)
+    return ZoneInfo.from_file(io.BytesIO(b"TZif" + bytes(16) + counts + bytes(6) + b"UTC\0"), key)
+
+
+@pytest.mark.parametrize(
     ("zone", "says"),
     [
         ("Europe/Berln", "Did you mean Europe/Berlin"),
@@ -566,8 +586,12 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
         ("\0", "unknown"),
         pytest.param("a/" * 1_000 + "a", "unknown", id="deep"),
         ("localtime", "differs between machines"),
-        (None, "not a string"),
-        (5, "not a string"),
+        (None, "Pass the name of a zone"),
+        (5, "Pass the name of a zone"),
+        (timezone(timedelta(hours=2)), "Pass the name of a zone"),
+        (zone_from_file(), "Pass the name of a zone"),
+        (zone_from_file("Mine"), "unknown"),
+        (zone_from_file("localtime"), "differs between machines"),
     ],
 )
 def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:

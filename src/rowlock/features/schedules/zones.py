@@ -2,6 +2,7 @@
 
 import difflib
 from contextlib import suppress
+from datetime import UTC
 from zoneinfo import ZoneInfo, available_timezones
 
 from rowlock.errors import ArgumentError
@@ -14,12 +15,18 @@ _TYPO_SIMILARITY = 0.9
 """A less similar name is often another city, with other times: Beijing and Beirut."""
 
 
-def find_zone(name: object) -> ZoneInfo:
-    """Return the zone with this name, in upper or lower case. Raises `ArgumentError`."""
+def name_of(zone: object) -> str:
+    """Return the name of a zone that is a `ZoneInfo`, `datetime.UTC`, or a name already. Raises `ArgumentError`."""
+    if zone is UTC:
+        return "UTC"
+    name = zone.key if isinstance(zone, ZoneInfo) else zone
     if not isinstance(name, str):
-        raise ArgumentError(
-            f'Cron: timezone is {short_repr(name)}, not a string. Pass a name, for example "Europe/Berlin".'
-        )
+        raise ArgumentError(f'Cron: timezone is {short_repr(zone)}. Pass the name of a zone, such as "Europe/Berlin".')
+    return name
+
+
+def find_zone(name: str) -> ZoneInfo:
+    """Return the zone with this name, in upper or lower case. Raises `ArgumentError`."""
     typed = name.strip().lower().replace(" ", "_")
     if typed == "localtime":
         raise ArgumentError(
@@ -34,9 +41,9 @@ def find_zone(name: object) -> ZoneInfo:
     raise ArgumentError(f"Cron: the time zone {short_repr(name)} is unknown. {_advice(typed[:_NAME_MAX], known)}")
 
 
-def is_utc(name: object) -> bool:
+def is_utc(name: str) -> bool:
     """Return whether this is the name of UTC, which needs no database of time zones."""
-    return isinstance(name, str) and name.strip().upper() == "UTC"
+    return name.strip().upper() == "UTC"
 
 
 def _advice(typed: str, known: dict[str, str]) -> str:
