@@ -2,9 +2,9 @@
 
 import itertools
 import tracemalloc
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import date, timedelta
 from typing import Any, TypedDict
 
 import pydantic
@@ -152,6 +152,13 @@ def test_the_error_for_a_mixed_dict_names_its_key_and_advises_a_typed_dict(annot
     with pytest.raises(EncodeError, match=r"value\['runs'\]\[0\]\['train_period'\]: .* as a TypedDict"):
         job_taking(annotation).prepare(1, {"n": 1, "runs": [CONFIG]})
     job_taking(Config).prepare(1, CONFIG)
+
+
+def test_the_error_for_a_mixed_dict_also_advises_a_union_for_keys_that_vary() -> None:  # contract: W1
+    parameters = {"start": date(2027, 3, 1), "count": 3}
+    with pytest.raises(EncodeError, match=r"If its keys vary, use dict\[str, date \| int\]"):
+        job_taking(Mapping[str, Any]).prepare(1, parameters)
+    job_taking(dict[str, date | int]).prepare(1, parameters)
 
 
 @pytest.mark.parametrize("key", ["DE89 3704 0044 0532 0130 00", "4111111111111111", "Smith", "a.smith", "sk_4eC39Hq"])

@@ -45,9 +45,11 @@ class _NotJson(TypeMismatch):
 
     def advise_for(self, whole: Any) -> None:
         """Set the advice for the annotation of `whole`, which has the value in it."""
+        annotation = _annotation(whole, 0)
         if self._is_in_mixed_dict and self._has_annotation:
             advice = "Annotate the dict as a TypedDict, which has a type for each key, or pass JSON."
-        elif annotation := _annotation(whole, 0):
+            advice += f" If its keys vary, use {annotation}." if annotation else ""
+        elif annotation:
             advice = f"Annotate it as {annotation}, or pass JSON."
         else:
             advice = "Pass JSON or an id."
