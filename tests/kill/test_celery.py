@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import secrets
 import signal
 import socket
@@ -14,6 +15,7 @@ from datetime import UTC, datetime
 
 import pytest
 from celery import Celery
+from celery.app.defaults import NAMESPACES
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from kombu import Connection, Exchange, Queue
 
@@ -130,6 +132,34 @@ def test_a_shutdown_waits_for_a_task_that_a_child_has_just_got(shop):  # contrac
     assert start(kit).wait(90) == 0
     assert len(kit.effects("once")) == 1
     assert [job.state for job in kit.module.app.jobs.list(job="say").items] == ["succeeded"]
+
+
+START_METHOD = """
+if "worker" in sys.argv:
+    import billiard
+    billiard.set_start_method({!r}, force=True)  # "spawn" is its default on macOS
+"""
+WITHOUT_FORK = {method: START_METHOD.format(method) for method in ("spawn", "forkserver")}
+if "pool_start_method" in NAMESPACES["worker"]:  # since Celery 5.7
+    WITHOUT_FORK["setting"] = 'celery.conf.worker_pool_start_method = "spawn"'
+
+
+@on_sqlite
+@pytest.mark.parametrize("how", WITHOUT_FORK)
+def test_a_pool_that_doesnt_fork_is_refused_with_the_pool_to_use(shop, how):  # contract: Y6
+    kit = shop("prefork", more=WITHOUT_FORK[how])
+    kit.module.say.delay("done")
+    refused = start(kit)
+    assert refused.wait(90) != 0
+    start(kit, *re.search(r"DeclarationError: .*(--pool) (\w+)\.", refused.stderr).groups())
+    kit.wait_for("done")
+
+
+@on_sqlite
+def test_an_embedded_beat_that_doesnt_fork_is_refused(shop, tmp_path):  # contract: Y6
+    refused = start(shop(more=WITHOUT_FORK["spawn"]), "--beat", f"--schedule={tmp_path}/beat")
+    assert refused.wait(90) != 0
+    assert re.search("DeclarationError: .*`celery beat`", refused.stderr)
 
 
 QUICK_HEARTBEATS = """
