@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
@@ -17,8 +18,10 @@ from rowlock import App
 from rowlock.errors import DatabaseError, DatabaseUnavailable, NotMigrated, TablesTooNew
 from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
+from rowlock.store.dialects import online_ddl
+from rowlock.store.dialects.ddl import Index
 from rowlock.store.migrations import meta, migration
-from rowlock.store.migrations.migration import AddColumn, Backfill, Migration, SchemaChange
+from rowlock.store.migrations.migration import AddColumn, Backfill, CreateIndex, Migration, SchemaChange
 from rowlock.store.sql_context import database_now
 from rowlock.testing import TestApp
 from support.cli import Result, commands
@@ -163,13 +166,111 @@ def test_a_new_column_reads_no_row(db: Store, ping: Any, kind: Any) -> None:
     def instructions_to_add(conn: sa.Connection, db: Store, name: str) -> int:
         raw, ticks = conn.connection.driver_connection, list[None]()
         raw.set_progress_handler(lambda: ticks.append(None), 1)
-        AddColumn(JOB, sa.Column(name, kind)).run(conn, db, 0)
+        AddColumn(JOB, sa.Column(name, kind)).run(conn, db, 0, 0)
         raw.set_progress_handler(None, 1)
         return len(ticks)
 
     with_one_job = db.run(instructions_to_add, "first")
     ping.enqueue_many([None] * 500)
     assert db.run(instructions_to_add, "second") < with_one_job + 500
+
+
+# --- long reports, and limits for statements ---
+
+INDEXES_WAIT = pytest.mark.databases("postgresql", reason="S1: elsewhere, an index waits only for its own table")
+INDEX = CreateIndex(Index(JOB, "extra", "priority, id"))
+
+
+@contextmanager
+def long_report(database: Database) -> Iterator[sa.Connection]:
+    """Keep a snapshot that has read none of Rowlock's tables. An index waits for it only briefly by default."""
+    with pytest.MonkeyPatch.context() as patch, database.connect() as conn:
+        patch.setattr(online_ddl, "MAX_WAIT_S", 0.05)
+        conn.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        conn.exec_driver_sql("SELECT set_config('application_name', 'reports', true)")
+        yield conn
+
+
+def pid_of(conn: sa.Connection) -> int:
+    return conn.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
+
+
+@INDEXES_WAIT
+def test_an_index_names_the_transaction_that_it_waits_for(db: Store, database: Database, cli: Cli) -> None:
+    # contract: S1
+    with next_release(INDEX):
+        with database.connect() as harmless:
+            harmless.exec_driver_sql("SELECT pg_current_xact_id()")  # older, but it has no snapshot and no lock
+            with long_report(database) as report, long_report(database):
+                advice = cli("migrate").sentence
+                assert f"pid {pid_of(report)}, " in advice
+        assert "'reports'" in advice
+        assert "rowlock migrate --lock-wait" in advice
+        assert "pause" not in advice
+        assert cli("migrate").code == 0
+
+
+@INDEXES_WAIT
+def test_an_index_names_a_writer_without_a_snapshot(db: Store, database: Database, cli: Cli) -> None:
+    # contract: S1
+    with next_release(INDEX), open_transaction(database) as writer, long_report(database):
+        assert f"pid {pid_of(writer)}, " in cli("migrate").sentence
+
+
+@INDEXES_WAIT
+def test_an_index_waits_for_the_whole_lock_wait_beside_a_running_job(db: Store, database: Database, cli: Cli) -> None:
+    # contract: S1
+    def commit_after_the_default_wait(conn: sa.Connection) -> None:
+        wait_until(database.waiting)
+        conn.exec_driver_sql("SELECT pg_sleep(0.3)")
+        conn.commit()
+
+    expiry = db.run(database_now) + timedelta(seconds=60)
+    claim = schema.job.update().values(state="running", attempt=1, token="0" * 32, lease_expires_at=expiry)
+    db.run(lambda conn, _: conn.execute(claim).close())
+    with next_release(INDEX), long_report(database) as report, ThreadPoolExecutor() as threads:
+        script = cli("migrate", "--sql", "--lock-wait", "10m").out
+        committing = threads.submit(commit_after_the_default_wait, report)
+        with all_statements(database) as sent:
+            assert cli("migrate", "--lock-wait", "10m").code == 0
+        committing.result(BOUND)
+    for statements in script, " ".join(sent):
+        before, _ = statements.split("CREATE INDEX")  # it is built only once
+        assert re.findall(r"lock_timeout = '(\d+)ms", before)[-1] == "600000"
+
+
+class Slow(SchemaChange):
+    """A step that takes longer than `limited_url` allows."""
+
+    def statements(self, _conn: sa.Connection, db: Any, *_: Any) -> list[str]:
+        return [f"SELECT {'pg_sleep' if db.dialect.name == 'postgresql' else 'SLEEP'}(3.2) FROM {JOB}"]
+
+
+@pytest.fixture
+def limited_url(database: Database, db: Store) -> Iterator[sa.URL]:
+    """A URL whose sessions may take 3 s for a statement or a transaction."""
+    url = sa.make_url(database.url)
+    if database.dialect == "postgresql":
+        limits = "SELECT name FROM pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"
+        for name in db.run(lambda conn, _: conn.exec_driver_sql(limits).scalars().all()):
+            execute(db, f"ALTER DATABASE {url.database} SET {name} = '3s'")
+        yield url
+        execute(db, f"ALTER DATABASE {url.database} RESET ALL")
+    elif database.dialect == "mysql":
+        yield url.update_query_dict({"init_command": "SET max_execution_time = 3000"})
+    else:
+        user = f"limited_{uuid4().hex[:8]}"
+        execute(db, f"CREATE USER {user} WITH MAX_STATEMENT_TIME 3")
+        execute(db, f"GRANT ALL ON {url.database}.* TO {user}")
+        yield url.set(username=user)
+        execute(db, f"DROP USER {user}")
+
+
+@SERVERS
+def test_an_upgrade_outlasts_the_limit_for_statements(limited_url: sa.URL) -> None:
+    # contract: S1
+    with next_release(Slow(JOB)), closing(App(limited_url)) as limited:
+        assert limited.migrate() == {"default": ["migration next"]}
 
 
 # --- breaking migrations ---

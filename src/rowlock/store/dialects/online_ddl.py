@@ -18,6 +18,12 @@ from rowlock.store.dialects.context import DialectContext
 
 MAX_WAIT_S = 60
 """How long a migration keeps trying to get one lock, unless a single try may wait longer."""
+# An index waits for snapshots, and for its table's users, but not for autovacuum, which has no user.
+_OLDEST_TRANSACTION = """
+SELECT pid, usename, application_name FROM pg_stat_activity
+ WHERE datname = current_database() AND pid <> pg_backend_pid() AND usename IS NOT NULL AND (backend_xmin IS NOT NULL
+    OR pid IN (SELECT pid FROM pg_locks JOIN pg_class ON oid = relation WHERE relname ~ '^rowlock_'))
+ ORDER BY greatest(age(backend_xmin), age(backend_xid)) DESC NULLS LAST, xact_start LIMIT 1"""
 
 
 class OnlineDdl:
@@ -49,13 +55,17 @@ class OnlineDdl:
         if not db.in_transaction(conn):
             time.sleep(0.11)  # SQLite's busy handler polls up to 100 ms apart
 
-    def create_index(self, statement: str) -> list[str]:
+    def create_index(self, statement: str, lock_wait_s: float) -> list[str]:
         """Return the statements that run a CREATE INDEX."""
         return [statement]
 
-    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
+    def drop_index(self, prefix: str, table: str, name: str, lock_wait_s: float) -> list[str]:
         """Return the statements that drop an index. `prefix` is its quoted schema and a dot, or empty."""
         return [f"DROP INDEX {name}"]
+
+    def describe_wait(self, conn: Connection, statement: str) -> str | None:
+        """Return what a statement has waited for in vain, unless that is a lock on its table."""
+        return None
 
 
 class _ServerOnlineDdl(OnlineDdl):
@@ -109,13 +119,12 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for PostgreSQL."""
 
     _key = "782210346, hashtext(coalesce(CAST(:schema AS text), current_schema()))"
+    _limits = "pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"  # the second is new in 17
 
     lock_wait_s = 0.1
-    settings = "SET statement_timeout = 0"
-    read_settings = "SELECT current_setting('lock_timeout') AS locks, current_setting('statement_timeout') AS total"
-    restore_settings = (
-        "SELECT set_config('lock_timeout', :locks, false), set_config('statement_timeout', :total, false)"
-    )
+    settings = f"SELECT set_config(name, '0', false) FROM {_limits}"
+    read_settings = f"SELECT json_object_agg(name, setting)::text AS usual FROM {_limits} OR name = 'lock_timeout'"
+    restore_settings = "SELECT set_config(key, value, false) FROM json_each_text(CAST(CAST(:usual AS text) AS json))"
     try_lock = f"SELECT pg_try_advisory_lock({_key})"
     unlock = f"SELECT pg_advisory_unlock({_key})"
     min_pause_s = 0.3
@@ -127,28 +136,38 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     def limit_lock_wait(self, seconds: float) -> list[str]:
         return [f"SET lock_timeout = '{math.ceil(seconds * 1000)}ms'"]
 
-    def create_index(self, statement: str) -> list[str]:
-        return self._concurrently(statement)
+    def create_index(self, statement: str, lock_wait_s: float) -> list[str]:
+        return self._concurrently(statement, lock_wait_s)
 
-    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
-        return self._concurrently(f"DROP INDEX {prefix}{name}")
+    def drop_index(self, prefix: str, table: str, name: str, lock_wait_s: float) -> list[str]:
+        return self._concurrently(f"DROP INDEX {prefix}{name}", lock_wait_s)
 
-    def _concurrently(self, statement: str) -> list[str]:
+    def describe_wait(self, conn: Connection, statement: str) -> str | None:
+        if " CONCURRENTLY " not in statement:
+            return None
+        oldest = conn.exec_driver_sql(_OLDEST_TRANSACTION).first()
+        which = " The oldest has the pid {}, the user {!r} and the application {!r}.".format(*oldest) if oldest else ""
+        return f"an index waits for the database's older transactions, whichever tables they read.{which}"
+
+    def _concurrently(self, statement: str, lock_wait_s: float) -> list[str]:
         # Concurrent index DDL waits for open transactions without blocking enqueues, so a long timeout is safe.
         concurrently = statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1)
-        return [*self.limit_lock_wait(MAX_WAIT_S), concurrently]
+        return [*self.limit_lock_wait(max(MAX_WAIT_S, lock_wait_s)), concurrently]
 
 
 class MySQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for MySQL and MariaDB. Their `lock_wait_timeout` is in whole seconds."""
 
     _key = "CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32))"
+    # The limit for a statement's time. Only MariaDB executes the first comment, and only MySQL the second.
+    _limit = "/*M! @@max_statement_time */ /*!80000 @@max_execution_time */"
+    _set_limit = "/*M! , max_statement_time = {0} */ /*!80000 , max_execution_time = {0} */"
 
     no_lock = ", LOCK=NONE"
     lock_wait_s = 1
-    settings = f"SET SESSION wait_timeout = {SILENCE_S}"
-    read_settings = "SELECT @@SESSION.lock_wait_timeout AS for_locks, @@SESSION.wait_timeout AS silence"
-    restore_settings = "SET SESSION lock_wait_timeout = :for_locks, SESSION wait_timeout = :silence"
+    settings = f"SET SESSION wait_timeout = {SILENCE_S} {_set_limit.format(0)}"
+    read_settings = f"SELECT @@lock_wait_timeout AS for_locks, @@wait_timeout AS silence, {_limit} AS total"
+    restore_settings = f"SET lock_wait_timeout = :for_locks, wait_timeout = :silence {_set_limit.format(':total')}"
     try_lock = f"SELECT GET_LOCK({_key}, 0)"
     unlock = f"DO RELEASE_LOCK({_key})"
     min_pause_s = 1
@@ -160,8 +179,8 @@ class MySQLOnlineDdl(_ServerOnlineDdl):
     def limit_lock_wait(self, seconds: float) -> list[str]:
         return [f"SET SESSION lock_wait_timeout = {math.ceil(seconds)}"]
 
-    def create_index(self, statement: str) -> list[str]:
+    def create_index(self, statement: str, lock_wait_s: float) -> list[str]:
         return [f"{statement} LOCK=NONE"]
 
-    def drop_index(self, prefix: str, table: str, name: str) -> list[str]:
+    def drop_index(self, prefix: str, table: str, name: str, lock_wait_s: float) -> list[str]:
         return [f"ALTER TABLE {prefix}{table} DROP INDEX {name}, LOCK=NONE"]

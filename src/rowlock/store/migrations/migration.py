@@ -33,12 +33,12 @@ class SchemaChange(ABC):
     table: str
 
     @abstractmethod
-    def statements(self, conn: Connection, db: SqlContext, existing: set[str], /) -> list[str]:
+    def statements(self, conn: Connection, db: SqlContext, existing: set[str], lock_wait_s: float, /) -> list[str]:
         """Return the SQL that is left to run. Update `existing`, from `table_parts`, as if that SQL had run."""
 
-    def run(self, conn: Connection, db: SqlContext, _position: int, /) -> int | None:
+    def run(self, conn: Connection, db: SqlContext, _position: int, lock_wait_s: float, /) -> int | None:
         """Run the step, or its next chunk, from a position (initially 0). Return the next position, or None if done."""
-        for statement in self.statements(conn, db, table_parts(conn, db, self.table)):
+        for statement in self.statements(conn, db, table_parts(conn, db, self.table), lock_wait_s):
             conn.exec_driver_sql(statement)
         return None
 
@@ -62,25 +62,28 @@ class Migration:
     def apply(self, conn: Connection, db: SqlContext, lock_wait_s: float) -> bool:
         """Run the remaining steps, inside `online_ddl.session`. Return False if another process finished them."""
         while True:
-            progress = with_retries(conn, db, self._run_next, lock_wait_s)
+            progress = with_retries(conn, db, lambda conn, db: self._run_next(conn, db, lock_wait_s), lock_wait_s)
             if progress is None:
                 return False
             if progress == meta.DONE:
                 return True
             db.dialect.catalog.online_ddl.yield_to_writers(conn, db)
 
-    def _run_next(self, conn: Connection, db: SqlContext) -> str | None:
+    def _run_next(self, conn: Connection, db: SqlContext, lock_wait_s: float) -> str | None:
         """Run the next step or chunk, and return the recorded progress. Return None if it was done already."""
         # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
         with nullcontext() if db.dialect.has_server else db.transaction(conn):
             progress = meta.read(conn, db).get(self.key)
             if progress == meta.DONE:
                 return None
-            progress = self._begin(conn, db) if progress is None else self._advance(conn, db, progress)
+            if progress is None:
+                progress = self._begin(conn, db, lock_wait_s)
+            else:
+                progress = self._advance(conn, db, progress, lock_wait_s)
             meta.write(conn, db, self.key, progress)
             return progress
 
-    def _begin(self, conn: Connection, db: SqlContext) -> str:
+    def _begin(self, conn: Connection, db: SqlContext, lock_wait_s: float) -> str:
         """Mark the migration as begun, and run its first step. Remove the mark if that fails without a change.
 
         The mark comes first, so that an older version never accepts tables that a killed process has changed. For the
@@ -92,20 +95,20 @@ class Migration:
         before = table_parts(conn, db, table)
         meta.write(conn, db, self.key, meta.BEGUN)
         try:
-            return self._advance(conn, db, meta.BEGUN)
+            return self._advance(conn, db, meta.BEGUN, lock_wait_s)
         except Exception:
             with suppress(DBAPIError):  # in doubt, the mark stays
                 if not conn.invalidated and table_parts(conn, db, table) == before:
                     conn.exec_driver_sql(meta.unmark(self.key))
             raise
 
-    def _advance(self, conn: Connection, db: SqlContext, progress: str) -> str:
+    def _advance(self, conn: Connection, db: SqlContext, progress: str, lock_wait_s: float) -> str:
         step, position = map(int, progress.split())
         if step == len(self.steps):
             return meta.DONE
         # An upgrade that skips releases never creates a table that one of them added, and a later one dropped.
         exists = db.dialect.catalog.has_table(conn, db, self.steps[step].table)
-        reached = self.steps[step].run(conn, db, position) if exists else None
+        reached = self.steps[step].run(conn, db, position, lock_wait_s) if exists else None
         return f"{step + 1} 0" if reached is None else f"{step} {reached}"
 
 
@@ -116,7 +119,7 @@ class AddColumn(SchemaChange):
     column: Column[Any]
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], _lock_wait_s: float) -> list[str]:
         if self.column.name in existing:
             return []
         existing.add(self.column.name)
@@ -130,7 +133,7 @@ class DropColumn(SchemaChange):
     name: str
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], _lock_wait_s: float) -> list[str]:
         if self.name not in existing:
             return []
         existing.remove(self.name)
@@ -142,7 +145,7 @@ class DropTable(SchemaChange):
     """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, before the steps."""
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], _lock_wait_s: float) -> list[str]:
         existing.clear()
         return [f"DROP TABLE {db.dialect.in_schema(db, self.table)}"]
 
@@ -156,7 +159,7 @@ class Backfill(SchemaChange):
     batch_size: int = 1_000
 
     @override
-    def statements(self, conn: Connection, db: SqlContext, _existing: set[str]) -> list[str]:
+    def statements(self, conn: Connection, db: SqlContext, _existing: set[str], _lock_wait_s: float) -> list[str]:
         if not db.dialect.catalog.has_table(conn, db, self.table):  # the script creates it
             return [self._update(db, "> 0")]
         updates = list[str]()
@@ -167,7 +170,7 @@ class Backfill(SchemaChange):
         return [*updates, self._update(db, f"> {position}")]  # also the rows that are added until the script runs
 
     @override
-    def run(self, conn: Connection, db: SqlContext, position: int) -> int | None:
+    def run(self, conn: Connection, db: SqlContext, position: int, _lock_wait_s: float) -> int | None:
         if ids := self._page(conn, db, position):
             conn.execute(text(self._update(db, f"BETWEEN {ids[0]} AND {ids[-1]}")))
         return ids[-1] if len(ids) == self.batch_size else None
@@ -194,14 +197,14 @@ class CreateIndex(SchemaChange):
         self.table = self.index.table
 
     @override
-    def statements(self, conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+    def statements(self, conn: Connection, db: SqlContext, existing: set[str], lock_wait_s: float) -> list[str]:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
-        drop = DropIndex(self.table, self.index.name).statements(conn, db, existing)
+        drop = DropIndex(self.table, self.index.name).statements(conn, db, existing, lock_wait_s)
         catalog = db.dialect.catalog
         if not catalog.definitions.shape(self.index)[0]:
             return drop
         existing.add(self.index.name)
-        return drop + catalog.online_ddl.create_index(catalog.definitions.index(self.index))
+        return drop + catalog.online_ddl.create_index(catalog.definitions.index(self.index), lock_wait_s)
 
 
 @dataclass
@@ -211,11 +214,12 @@ class DropIndex(SchemaChange):
     name: str
 
     @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str]) -> list[str]:
+    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], lock_wait_s: float) -> list[str]:
         if self.name not in existing:
             return []
         existing.remove(self.name)
-        return db.dialect.catalog.online_ddl.drop_index(db.dialect.in_schema(db, ""), self.table, self.name)
+        prefix = db.dialect.in_schema(db, "")
+        return db.dialect.catalog.online_ddl.drop_index(prefix, self.table, self.name, lock_wait_s)
 
 
 def with_retries[T](

@@ -22,14 +22,13 @@ def upgrade(
 ) -> list[str]:
     """Return the script's parts. `final` is the DDL of the whole schema, by name. This only reads the database."""
     online = db.dialect.catalog.online_ddl
-    limit_wait = online.limit_lock_wait(lock_wait_s)
     tables = {*schema.metadata.tables, *(step.table for each in pending for step in each.steps)}
     existing = {table: table_parts(conn, db, table) for table in tables}
     statements = list(_new_tables(conn, db, existing)) if pending else []
     for each in pending:
-        statements += _migration(conn, db, each, existing, limit_wait)
+        statements += _migration(conn, db, each, existing, lock_wait_s)
     if repairs := {name: ddl for name, ddl in final.items() if not any(name in names for names in existing.values())}:
-        statements += limit_wait + objects.with_rights(db, repairs)
+        statements += online.limit_lock_wait(lock_wait_s) + objects.with_rights(db, repairs)
     if not statements:
         return ["-- Rowlock's tables are up to date."]
     return [_ADVICE, *online.script_start(lock_wait_s), *(f"{qualified(db, statement)};" for statement in statements)]
@@ -43,7 +42,7 @@ def _new_tables(conn: Connection, db: SqlContext, existing: Mapping[str, set[str
 
 
 def _migration(
-    conn: Connection, db: SqlContext, migration: Migration, existing: Mapping[str, set[str]], limit_wait: list[str]
+    conn: Connection, db: SqlContext, migration: Migration, existing: Mapping[str, set[str]], lock_wait_s: float
 ) -> Iterator[str]:
     key = meta.literal(migration.key)
     progress = meta.read(conn, db).get(migration.key)
@@ -55,7 +54,7 @@ def _migration(
     done = 0 if progress is None else int(progress.split()[0])
     for number, step in enumerate(migration.steps[done:], done + 1):
         if existing[step.table]:
-            yield from limit_wait
-            yield from step.statements(conn, db, existing[step.table])
+            yield from db.dialect.catalog.online_ddl.limit_lock_wait(lock_wait_s)
+            yield from step.statements(conn, db, existing[step.table], lock_wait_s)
             yield record.format(f"{number} 0")
     yield record.format(meta.DONE)
