@@ -82,6 +82,25 @@ def test_the_fixture_finds_the_application(project: Project) -> None:
     assert "warning" not in printed
 
 
+def test_the_marker_passes_a_state(project: Project) -> None:
+    # contract: X1
+    printed = project.pytest("""
+        import pytest
+        from newsroom import app
+        from rowlock import Context
+
+        @app.job(max_attempts=1, timeout=30)
+        def check(ctx: Context) -> None:
+            assert ctx.state == {"client": "fake"}
+
+        @pytest.mark.rowlock(state={"client": "fake"})
+        def test_state(rowlock_test):
+            check.enqueue()
+            assert rowlock_test.drain() == 1
+    """)
+    assert "1 passed" in printed
+
+
 def test_a_failed_handler_fails_its_test(project: Project) -> None:
     # contract: X1
     project.write("newsroom.py", NEWSROOM.replace(" ...", " raise ValueError('no paper')"))

@@ -208,9 +208,16 @@ def test_an_upgrade_leaves_the_connection_as_it_was(database: Database, tmp_path
             locks = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
             state = f"SELECT current_setting('lock_timeout'), current_setting('statement_timeout'), ({locks})"
             expected = ("7s", "77s", 0)
+            if connection.pg_version >= 170_000:
+                connection.cursor().execute("SET transaction_timeout = '88s'")
+                state, expected = f"{state}, current_setting('transaction_timeout')", (*expected, "88s")
         else:
             connection.cursor().execute("SET lock_wait_timeout = 7, wait_timeout = 77")
-            state, expected = "SELECT @@lock_wait_timeout, @@wait_timeout, RELEASE_ALL_LOCKS()", (7, 77, 0)
+            is_mariadb = connection.mysql_is_mariadb
+            limit, usual = ("max_statement_time", 77.5) if is_mariadb else ("max_execution_time", 77_500)
+            connection.cursor().execute(f"SET {limit} = {usual}")
+            state = f"SELECT @@lock_wait_timeout, @@wait_timeout, @@{limit}, RELEASE_ALL_LOCKS()"
+            expected = (7, 77, usual, 0)
         next_release.install(breaking=False)
         call_command("migrate")
         with connection.cursor() as cursor:
@@ -219,6 +226,22 @@ def test_an_upgrade_leaves_the_connection_as_it_was(database: Database, tmp_path
             assert (found := cursor.fetchone()) == expected, found
         """
     Site(tmp_path, database.url).run(NEXT_RELEASE + script, migrate=True)
+
+
+@pytest.mark.rest
+def test_a_schedule_without_catch_up_runs_whenever_a_test_begins(tmp_path: Path) -> None:  # contract: G4
+    script = """
+        from datetime import UTC, datetime
+        from django.test.utils import setup_databases, setup_test_environment
+        from rowlock.django.testing import advance, drain
+        setup_test_environment()
+        setup_databases(0, interactive=False)
+        minute = (datetime.now(UTC).minute + 15) % 60  # so the run is late, also in a zone with half hours
+        app.schedules.put("hourly", tasks.echo.prepare(), f"{minute} * * * *", catch_up="none")
+        advance(hours=1)
+        assert drain(task=tasks.echo) == 1
+        """
+    Site(tmp_path, f"sqlite:///{tmp_path}/real.db").run(script)
 
 
 @pytest.mark.rest

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 LOADED_S = os.times().elapsed
 """The start of the test run, on a clock that tests don't freeze."""
 MARKER = (
-    "rowlock(server, *, now, leases, allow_failures): run rowlock_test on a database server (postgresql, mariadb, "
-    "mysql) instead of SQLite files. The other arguments go to TestApp."
+    "rowlock(server, *, now, state, leases, allow_failures): run rowlock_test on a database server (postgresql, "
+    "mariadb, mysql) instead of SQLite files. The other arguments go to TestApp."
 )
 MISSING_SERVERS = pytest.StashKey[dict[str, str]]()
 
@@ -92,7 +92,7 @@ def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[T
     marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # untyped in pytest
     options = dict[str, Any]() if marker is None else dict(marker.kwargs)
     server_kinds = () if marker is None else marker.args
-    if len(server_kinds) > 1 or set(options) - {"now", "leases", "allow_failures"}:
+    if len(server_kinds) > 1 or set(options) - {"now", "state", "leases", "allow_failures"}:
         raise pytest.UsageError(f"@pytest.mark.{MARKER}")
     with ExitStack() as stack:
         if server_kinds:

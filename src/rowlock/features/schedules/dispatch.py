@@ -6,7 +6,7 @@ however many workers run, and none after the row's deletion has committed.
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, NamedTuple
@@ -145,6 +145,8 @@ class Dispatcher:
                 continue
             if call.job._definition.strict:
                 schedule = schedule.without_catch_up_max()
+            if schedule.catch_up == "none" and not self._resolver.skips_late_runs:
+                schedule = replace(schedule, catch_up="latest")
             row = locked
             ids = [locked.id]
             paused = locked.paused_at is not None
