@@ -13,7 +13,11 @@ from shop import app
 
 def test_without_the_kit():
     api = App("sqlite:///test.db", max_attempts=1, timeout=30)
-    api.job(name="left")(lambda: None).enqueue()
+
+    @api.job(name="left")
+    def left() -> None: ...
+
+    left.enqueue()
     api.close()
 
 def test_with_the_kit():

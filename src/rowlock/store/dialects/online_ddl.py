@@ -18,6 +18,10 @@ from rowlock.store.dialects.context import DialectContext
 
 MAX_WAIT_S = 60
 """How long a migration keeps trying to get one lock, unless a single try may wait longer."""
+_PG_LIMITS = "pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"  # the second is new in 17
+# The limit for a statement's time. Only MariaDB executes the first comment, and only MySQL the second.
+_MYSQL_LIMIT = "/*M! @@max_statement_time */ /*!80000 @@max_execution_time */"
+_SET_MYSQL_LIMIT = "/*M! , max_statement_time = {0} */ /*!80000 , max_execution_time = {0} */"
 # An index waits for snapshots, and for its table's users, but not for autovacuum, which has no user.
 _OLDEST_TRANSACTION = """
 SELECT pid, usename, application_name FROM pg_stat_activity
@@ -119,11 +123,10 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for PostgreSQL."""
 
     _key = "782210346, hashtext(coalesce(CAST(:schema AS text), current_schema()))"
-    _limits = "pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"  # the second is new in 17
 
     lock_wait_s = 0.1
-    settings = f"SELECT set_config(name, '0', false) FROM {_limits}"
-    read_settings = f"SELECT json_object_agg(name, setting)::text AS usual FROM {_limits} OR name = 'lock_timeout'"
+    settings = f"SELECT set_config(name, '0', false) FROM {_PG_LIMITS}"
+    read_settings = f"SELECT json_object_agg(name, setting)::text AS usual FROM {_PG_LIMITS} OR name = 'lock_timeout'"
     restore_settings = "SELECT set_config(key, value, false) FROM json_each_text(CAST(CAST(:usual AS text) AS json))"
     try_lock = f"SELECT pg_try_advisory_lock({_key})"
     unlock = f"SELECT pg_advisory_unlock({_key})"
@@ -159,15 +162,12 @@ class MySQLOnlineDdl(_ServerOnlineDdl):
     """Online DDL for MySQL and MariaDB. Their `lock_wait_timeout` is in whole seconds."""
 
     _key = "CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32))"
-    # The limit for a statement's time. Only MariaDB executes the first comment, and only MySQL the second.
-    _limit = "/*M! @@max_statement_time */ /*!80000 @@max_execution_time */"
-    _set_limit = "/*M! , max_statement_time = {0} */ /*!80000 , max_execution_time = {0} */"
 
     no_lock = ", LOCK=NONE"
     lock_wait_s = 1
-    settings = f"SET SESSION wait_timeout = {SILENCE_S} {_set_limit.format(0)}"
-    read_settings = f"SELECT @@lock_wait_timeout AS for_locks, @@wait_timeout AS silence, {_limit} AS total"
-    restore_settings = f"SET lock_wait_timeout = :for_locks, wait_timeout = :silence {_set_limit.format(':total')}"
+    settings = f"SET SESSION wait_timeout = {SILENCE_S} {_SET_MYSQL_LIMIT.format(0)}"
+    read_settings = f"SELECT @@lock_wait_timeout AS locks, @@wait_timeout AS silence, {_MYSQL_LIMIT} AS total"
+    restore_settings = f"SET lock_wait_timeout = :locks, wait_timeout = :silence {_SET_MYSQL_LIMIT.format(':total')}"
     try_lock = f"SELECT GET_LOCK({_key}, 0)"
     unlock = f"DO RELEASE_LOCK({_key})"
     min_pause_s = 1
