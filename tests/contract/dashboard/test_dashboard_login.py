@@ -14,6 +14,7 @@ from rowlock import Access, App
 from rowlock.errors import SettingsError
 from rowlock.store import schema
 from rowlock.web import throttle
+from support.proxy import Proxy
 from support.visitor import Visitor, by_name
 from support.waiting import in_threads
 
@@ -47,6 +48,24 @@ def test_logout_ends_one_session_in_every_instance(start: Callable[..., App]) ->
     assert not any(accepts(each, copy) for each in (first, second, start().dashboard()))
     assert not accepts(first, leaving.client.cookies["rowlock_device"])
     assert "Zoë 🦊" in staying.text("/audit")
+
+
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", "mysql", "mariadb", reason="D3: needs a server that can be down")
+def test_logout_works_during_an_outage(
+    start: Callable[..., App], proxy: Proxy, caplog: pytest.LogCaptureFixture
+) -> None:  # contract: D3
+    dashboard = start(proxy.url).dashboard()
+    visitor = Visitor(dashboard)
+    log_in(visitor)
+    proxy.mode("reset")
+    proxy.mode("refuse")
+    response = visitor.get("/audit")
+    assert (response.status_code, "Log out" in response.text) == (503, True)
+    assert "Log out" not in Visitor(dashboard).get("/missing").text
+    assert "Your name" in visitor.text_after(visitor.post("/logout"))
+    assert "rowlock_login" not in visitor.client.cookies
+    assert "until it expires" in caplog.text
 
 
 @pytest.mark.rest
