@@ -22,6 +22,8 @@ from rowlock.cli.settings import settings
 from rowlock.cli.status import status
 from rowlock.cli.web import web
 from rowlock.cli.workers import workers
+from rowlock.model.admin.job_filter import AGES
+from rowlock.model.helpers.durations import lacks_unit
 
 
 def _hide_flag_types(params: list[Any]) -> list[Any]:
@@ -39,6 +41,15 @@ class _Command(TyperCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         refuse_dropped_values(ctx, args)
         return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Say how a duration without a unit is read. With --json, a note would only make cron send mail."""
+        for param in self.params:
+            text = str(ctx.params.get(param.name)).removeprefix("every ")
+            takes_seconds = param.metavar in {"SPAN", "DURATION", "EXPR"} and param.name not in AGES
+            if takes_seconds and lacks_unit(text) and not ctx.params.get("json"):
+                output.note(f"{text} has no unit, so it is read as {text} {'second' if text == '1' else 'seconds'}.")
+        return super().invoke(ctx)
 
 
 class _Group(TyperGroup):

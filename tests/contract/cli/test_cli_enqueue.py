@@ -317,3 +317,24 @@ def test_a_debounced_django_task_says_so_and_refuses_to_wait(database: Database,
     settings = 'TASKS["default"]["OPTIONS"] = OPTIONS | {"TASKS": {"shop.tasks.index": {"debounce": "10m"}}}'
     with Site(tmp_path, database.url, settings=settings) as site:
         site.run(script, migrate=True)
+
+
+@only_logic
+def test_a_command_says_that_it_reads_a_bare_number_as_seconds(cli: Any, desk: Any) -> None:
+    cli = cli.func  # any command, not only `jobs enqueue`
+    id = str(cli("jobs", "enqueue", "quiet", "--json").json["id"])
+    for *command, option in [
+        ("jobs", "enqueue", "quiet", "--delay"),
+        ("jobs", "update", id, "--delay"),
+        ("jobs", "list", "--timeout"),
+        ("status", "--max-wait"),
+        ("migrate", "--lock-wait"),
+    ]:
+        assert "90 has no unit, so it is read as 90 seconds." in cli(*command, option, "90").err
+        assert "no unit" not in cli(*command, option, "90s").err
+        assert "no unit" not in cli(*command, option, "90", "--json").err  # or cron would send mail
+    assert "read as 0 seconds." in cli("jobs", "enqueue", "quiet", "--wait", "0").err
+    assert "read as" not in cli("jobs", "list", "--older-than", "90").sentence
+    for interval in ("90", "every 90"):
+        assert "read as 90 seconds." in cli("schedules", "put", "often", "quiet", interval).err
+    assert timedelta(0) < desk.app.jobs.get(id).run_at - datetime.now(UTC) <= timedelta(seconds=90)

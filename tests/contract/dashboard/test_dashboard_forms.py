@@ -3,6 +3,7 @@
 import html
 import re
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -83,6 +84,26 @@ def test_other_forms_return_with_what_was_typed(t: TestApp, ada: Visitor, remind
     response = ada.get("/change?action=purge&state=dead&chosen=yes")
     assert "No jobs are selected" in refusal_of(response)[0]
     assert 'id="chosen"' in response.text
+
+
+@only_pages
+@pytest.mark.parametrize("typed", ["30", " 1.5 "])
+def test_a_delay_needs_its_unit(t: TestApp, ada: Visitor, remind: Any, typed: str) -> None:  # contract: D2
+    id = remind.using(delay="2d").enqueue().id
+    error, fields = refusal_of(ada.post(f"/jobs/{id}/update", delay=typed))
+    assert (f"no unit. Add one, such as {typed.strip()}d" in error, fields) == (True, {"delay": typed})
+    assert t.jobs.get(id).run_at == t.now + timedelta(days=2)
+    ada.post(f"/jobs/{id}/update", delay="30d")
+    assert t.jobs.get(id).run_at == t.now + timedelta(days=30)
+
+
+@only_pages
+def test_a_debounced_job_offers_only_what_works(t: TestApp, ada: Visitor, remind: Any) -> None:  # contract: D2
+    debounced, delayed = (remind.using(**each).enqueue().id for each in ({"key": 1, "debounce": "1h"}, {"delay": "1h"}))
+    assert ["Change time or priority" in ada.text(f"/jobs/{id}") for id in (debounced, delayed)] == [False, True]
+    assert "1 job made due" in ada.text_after(ada.post("/change", action="run_now", id=debounced))
+    is_offered = "Change time or priority" in ada.text(f"/jobs/{debounced}")
+    assert is_offered == (ada.post(f"/jobs/{debounced}/update", priority=1).status_code == 303)
 
 
 @only_pages
