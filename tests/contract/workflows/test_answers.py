@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from threading import Barrier
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from sqlalchemy import create_engine, text
@@ -24,6 +24,12 @@ from support.visitor import Visitor, by_name
 
 consent = Signal[bool]("consent")
 allowance = Signal[int | None]("allowance")
+TEXT_SIGNALS: dict[str, Signal[Any]] = {
+    "text": Signal[str]("text"),
+    "optional text": Signal[str | None]("optional text"),
+    "choice": Signal[Literal["ship", "hold"]]("choice"),
+}
+untyped = Signal[Any]("untyped")
 only_pages = pytest.mark.databases("sqlite", reason="U18: only the pages differ")
 
 
@@ -246,7 +252,9 @@ def test_an_ended_job_offers_no_answer(expense: Expense) -> None:  # contract: U
     expense.t.app.steps.signal(expense.id, "allowance", "null")
     expense.t.drain()
     assert expense.answers == {"manager": False, "director": False, "amount": None}
-    assert "already succeeded" in expense.refusal(forms[1])
+    assert (
+        expense.refusal(forms[1]) == f"Nothing was sent. Job {expense.id} has already succeeded, so it takes no signal."
+    )
 
 
 @only_pages
@@ -267,6 +275,94 @@ def test_a_wrong_value_returns_to_its_form(expense: Expense, typed: str, why: st
     response = expense.submit(expense.form("Send signal to step “amount”"), value=typed)
     assert (response.status_code, why in response.text) == (400, True)
     assert f'<input name="value" value="{html.escape(typed)}"' in response.text.partition('id="all-signals"')[0]
+    assert not expense.t.app.steps.get(expense.id).signals
+
+
+@only_pages
+def test_a_late_answer_is_not_filled_into_the_next_steps_form(
+    app_factory: Callable[..., App], database_url: str
+) -> None:  # contract: U18
+    app = app_factory()
+
+    @app.job(name="expense", max_attempts=1, timeout=30)
+    def ask_twice(ctx: Context) -> None:
+        ctx.wait_signal("manager", allowance, timeout="1d")
+        ctx.wait_signal("director", allowance, timeout="1d")
+
+    with TestApp(app, engine=database_url) as t:
+        expense = Expense(t, ask_twice.enqueue().id, {}, Visitor(app.dashboard(authorize=by_name)))
+        t.drain()
+        form = expense.form("Send signal to step “manager”")
+        app.steps.signal(expense.id, "allowance", "1")
+        t.drain()
+        page = expense.submit(form, value="471147114711").text
+        assert ("Send signal to step “director”" in page, "471147114711" in page) == (True, False)
+
+
+@only_pages
+@pytest.mark.parametrize("way", ["dashboard", "command"])
+def test_a_text_signal_takes_plain_text(  # contract: U18
+    app_factory: Callable[..., App],
+    database_url: str,
+    way: str,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    as_typed = [
+        "looks good",
+        "42",
+        "null",
+        "true",
+        "[urgent] Jörg",
+        '{"a": 1}',
+        '"a" or "b"',
+        '"open',
+        r"C:\new",
+        " a ",
+    ]
+    cases = [("text", each, each) for each in as_typed] + [
+        ("text", '"quoted"', "quoted"),
+        ("text", '""', ""),
+        ("optional text", "42", "42"),
+        ("optional text", "null", None),
+        ("optional text", '"null"', "null"),
+        ("choice", "hold", "hold"),
+        ("choice", '"ship"', "ship"),
+    ]
+    app, received = app_factory(), list[object]()
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: app)
+
+    @app.job(name="expense", max_attempts=1, timeout=30)
+    def review(ctx: Context, name: str) -> None:
+        received.append(ctx.wait_signal("editor", TEXT_SIGNALS[name], timeout="1d"))
+
+    with TestApp(app, engine=database_url) as t, commands(capsys, tmp_path) as cli:
+        ada = Visitor(app.dashboard(authorize=by_name))
+        for name, typed, _ in cases:
+            expense = Expense(t, review.enqueue(name).id, {}, ada)
+            t.drain()
+            if way == "dashboard":
+                expense.submit(expense.form("Send signal to step “editor”"), value=typed)
+            else:
+                cli("jobs", "signal", str(expense.id), name, typed)
+            t.drain()
+    assert received == [value for _, _, value in cases]
+
+
+@only_pages
+def test_other_signals_and_python_need_json(  # contract: U14
+    expense: Expense, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rowlock.cli.jobs.load_app_for_id", lambda *_: expense.t.app)
+    send = "jobs", "signal", str(expense.id)
+    with commands(capsys, tmp_path) as cli:
+        assert "isn't valid JSON" in cli(*send, untyped.name, "{ok: true}").sentence
+        assert "isn't valid JSON" in cli(*send, "consent", "yes").sentence
+        assert "isn't declared" in cli(*send, "txet", "fine").sentence
+        assert "JSON" not in cli(*send, "choice", "sink").sentence
+    with pytest.raises(ArgumentError):
+        expense.t.app.steps.signal(expense.id, "text", "42")
     assert not expense.t.app.steps.get(expense.id).signals
 
 

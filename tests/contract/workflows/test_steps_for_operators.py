@@ -301,7 +301,8 @@ def test_the_page_of_a_waiting_job_has_bars_and_explains_its_forms(
         assert 'Type: {"ok": bool, "reason": "too dear" | None}' in ada.text(path)
         assert all(each in page for each in ('<code>{"type": str, …}</code>', ">Send ping</button>"))
 
-        refused = ada.post(path, signal="hook", value='{"type": 7}', once="form 1")
+        [wait] = re.findall(r'value="hook">\s*<input type="hidden" name="wait" value="(\w+)"', page)
+        refused = ada.post(path, signal="hook", wait=wait, value='{"type": 7}', once="form 1")
         page = html.unescape(refused.text)
         assert (refused.status_code, app.audit.list(action="signal").items) == (400, [])
         for words in ("Webhook.type", 'name="value" value="{"type": 7}"', 'id="all-signals" hx-morph-skip open'):

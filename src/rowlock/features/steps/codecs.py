@@ -3,12 +3,13 @@
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import lru_cache, partial
 from types import FunctionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_overloads
 
-from rowlock.errors import ArgumentError, DeclarationError, EncodeError
-from rowlock.model.attempts.steps import Published, Signal
+from rowlock.errors import ArgumentError, CorruptPayload, DeclarationError, EncodeError
+from rowlock.model.attempts.steps import Published, Signal, declared_signals
 from rowlock.model.helpers.introspection import annotations_of
 from rowlock.model.helpers.validation import short_repr
 from rowlock.model.payload.codec import WireType, wire_type
@@ -66,6 +67,21 @@ def signal_type(signal: Signal[Any]) -> str:
     except DeclarationError as error:
         return str(error)
     return "null" if _value_type(signal) is type(None) else with_fields(schema)
+
+
+def is_text(type_name: str) -> bool:
+    """Return whether a `signal_type` is `str`, `str | None`, or a choice of strings."""
+    return type_name in {"str", "str | None"} or type_name.startswith('"')
+
+
+def typed_as_json(name: str, typed: str) -> str:
+    """Return the JSON for what a person has typed. A text signal takes it as text, unless it fits as JSON."""
+    signals = [each for each in declared_signals if each.name == name]
+    for signal in signals:
+        with suppress(CorruptPayload):
+            json_signal_codec(signal).decode(typed)
+            return typed
+    return json.dumps(typed) if any(is_text(signal_type(each)) for each in signals) else typed
 
 
 def encode_signal(signal: Signal[Any], value: object, max_bytes: int) -> str:

@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.steps.answers import Address, in_words, questions
-from rowlock.features.steps.codecs import signal_type
+from rowlock.features.steps.codecs import is_text, signal_type, typed_as_json
 from rowlock.features.steps.operations import Steps
 from rowlock.model.attempts.steps import declared_signals
 from rowlock.model.helpers.validation import with_stop
@@ -28,13 +28,14 @@ class SignalForm(NamedTuple):
     step: str | None
     """The step that it answers. None if the signal would be sent in advance."""
     token: str
+    is_text: bool
 
 
 def signal_forms(page: PageContext, id: int) -> list[SignalForm]:
     """Return a form for each declared signal, unless the job has ended."""
     types = _signal_types()
     return [
-        SignalForm(name, types[name], _BUTTONS.get(types[name]), question.step, question.token)
+        SignalForm(name, types[name], _BUTTONS.get(types[name]), question.step, question.token, is_text(types[name]))
         for name, question in (page.db.run(questions, id, types) if types else {}).items()
         if not question.has_ended
     ]
@@ -57,8 +58,9 @@ def change_signals(page: PageContext) -> Response:
     if (signal_id := parse_whole_number(page.param("discard"))) is not None:
         steps.discard_signal(id, signal_id, by=page.by, detached=True, database=page.database)
         return page.redirect(f"/jobs/{id}", "The signal was discarded.")
-    if (value := page.param("value")) is None:
-        raise HTTPException(400, "Nothing was sent, because the value is empty. Enter it as JSON, or null for none.")
+    if page.param("value") is None:
+        raise HTTPException(400, "Nothing was sent, because the value is empty. Enter one.")
+    value = typed_as_json(name, page.raw_param("value") or "")
     # A form without a token matches no question.
     address = Address(id, name, dedupe=None, step=page.raw_param("step"), token=page.param("wait") or "")
     try:
