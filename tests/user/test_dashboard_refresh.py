@@ -25,6 +25,13 @@ def app(tmp_path: Path) -> Iterator[App]:
         ctx.wait_signal("director", release, timeout="1d")
         ctx.wait_signal("reason", remark, timeout="1d")
 
+    @app.job(name="review")
+    def review(ctx: Context) -> None:
+        ctx.sleep("prepare", "1h")
+        ctx.wait_signal("consent", release, timeout="1d")
+        ctx.wait_signal("editor", remark, timeout="1d")
+        ctx.wait_signal("chief", remark, timeout="1d")
+
     @app.job(name="nightly", schedule="0 4 29 2 *")
     def nightly() -> None: ...
 
@@ -44,6 +51,7 @@ def page(app: App, chromium: Any) -> Iterator[Any]:
 
 
 def refresh(page: Any) -> None:
+    page.wait_for_load_state()
     page.evaluate("delete window.swapped; addEventListener('htmx:after:swap', () => (window.swapped = true))")
     page.clock.fast_forward(5_000)
     wait_until(lambda: page.evaluate("window.swapped"))
@@ -71,17 +79,45 @@ def test_a_second_managers_click_does_not_answer_for_the_director(app: App, page
     wait_for_step(app, "director")
     refresh(page)
     assert "'director'" in page.locator(".why").inner_text()
+    assert page.evaluate("underPointer().innerText") == "Send release: yes to step “manager”"
+    assert page.locator("#answers button:enabled").count() == 0
     click(page)
-    assert "The job now waits in step 'director'" in page.get_by_role("alert").inner_text()
     assert len(app.audit.list().items) == 1
 
+    page.locator("#answers").get_by_role("link", name="Show what it waits for").click()
     page.get_by_role("button", name="Send release: yes to step “director”").click()
     assert "answers step 'director'" in page.get_by_role("status").inner_text()
     wait_for_step(app, "reason")
     refresh(page)
-    page.locator("#answers").get_by_label("remark").fill('"fine"')
+    page.locator("#answers").get_by_label("remark").fill("fine")
     page.get_by_role("button", name="Send signal to step “reason”").click()
     wait_until(lambda: app.jobs.get(id).state == "succeeded")
+
+
+def test_a_text_survives_refreshes_and_stays_with_its_step(app: App, page: Any) -> None:  # contract: U18
+    id = app.declared_jobs["review"].enqueue().id
+    wait_for_step(app, "prepare")
+    page.goto(f"/jobs/{id}")
+    page.get_by_text("Send a signal in advance").click()
+    page.get_by_label("remark").fill("half a ")
+    app.jobs.run_now(id)
+    wait_for_step(app, "consent")
+    refresh(page)
+    page.locator("#answers").wait_for()
+    page.keyboard.type("thought")
+    assert page.get_by_label("remark").input_value() == "half a thought"
+
+    app.steps.signal(id, "release", "true")
+    wait_for_step(app, "editor")
+    page.reload()
+    page.get_by_label("remark").fill("for the editor")
+    app.steps.signal(id, "remark", '"first"')
+    wait_for_step(app, "chief")
+    refresh(page)
+    assert page.get_by_role("button", name="Send signal to step “editor”").is_disabled()
+    page.locator("#answers").get_by_role("link", name="Show what it waits for").click()
+    page.get_by_role("button", name="Send signal to step “chief”").wait_for()
+    assert page.get_by_label("remark").input_value() == ""
 
 
 @pytest.mark.parametrize("width", [1280, 390])

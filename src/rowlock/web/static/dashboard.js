@@ -1,11 +1,11 @@
 // Pages work without this file. It pauses the automatic refresh during input, guards clicks, and adds form shortcuts.
+// It runs before the body is parsed, because a page can be clicked before its deferred scripts have run.
 "use strict";
 
 const hasSelection = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
-const hasTypedSignal = () => [...document.querySelectorAll('form.signal [name="value"]')].some((field) => field.value);
-const isEditing = () => document.activeElement?.closest("#filters, form.signal") || hasTypedSignal();
+const isEditing = () => document.activeElement?.closest("#filters");
 
-// A page refreshes only while somebody sees it, and never while they choose records or type a filter or a signal.
+// A page refreshes only while somebody sees it, and never while they choose records or type a filter.
 document.addEventListener("htmx:before:request", (event) => {
   if (document.hidden || hasSelection() || isEditing()) event.preventDefault();
 });
@@ -48,6 +48,15 @@ document.addEventListener("click", (event) => {
   if (event.detail && event.target.closest(".moved")) event.preventDefault(); // a key press has no detail
 });
 
+// A refresh leaves the forms of signals in place, with what is typed. It disables those whose question is over.
+document.addEventListener("htmx:after:swap", () => {
+  const open = document.querySelector("#open-questions")?.dataset.tokens.split(" ") ?? [];
+  for (const each of document.querySelectorAll("fieldset.question")) {
+    each.disabled = !open.includes(each.dataset.token);
+    each.querySelector(".over").hidden = !each.disabled;
+  }
+});
+
 document.addEventListener("change", (event) => {
   if (event.target.id === "all") {
     for (const each of document.querySelectorAll('#chosen input[name="id"]')) each.checked = event.target.checked;
@@ -62,7 +71,9 @@ document.addEventListener("keydown", (event) => {
 
 // A large purge continues by itself. The browser's Back button doesn't restart one that was stopped.
 if (performance.getEntriesByType("navigation")[0]?.type === "navigate") {
-  setTimeout(() => document.querySelector("#continue form")?.submit(), 100);
+  document.addEventListener("DOMContentLoaded", () => {
+    setTimeout(() => document.querySelector("#continue form")?.requestSubmit(), 100);
+  });
 }
 
 // Omit empty filters from the URL.
@@ -79,3 +90,22 @@ document.addEventListener("submit", (event) => {
   if (submitted.has(event.target)) event.preventDefault();
   submitted.add(event.target);
 });
+document.addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("a, button")) event.preventDefault();
+});
+
+// The next page can come between the two clicks, with anything under the pointer, and not every device counts clicks
+// across pages. So a new page covers the spot of the last click for half a second.
+const DOUBLE_CLICK_MS = 500;
+document.addEventListener("click", (event) => {
+  if (event.detail) sessionStorage.setItem("rowlock_click", `${event.clientX}px ${event.clientY}px`);
+});
+const lastClick = sessionStorage.getItem("rowlock_click");
+sessionStorage.removeItem("rowlock_click");
+if (lastClick) {
+  const cover = document.createElement("div");
+  cover.id = "click-cover";
+  cover.style.translate = lastClick;
+  document.documentElement.append(cover);
+  document.addEventListener("DOMContentLoaded", () => setTimeout(() => cover.remove(), DOUBLE_CLICK_MS));
+}
