@@ -1,4 +1,4 @@
-"""A replay of dead rows that is killed beside a running worker loses no row, and doubles none (Q16)."""
+"""A killed replay of dead rows loses no row and doubles none (Q16), and a crash is a cause of death (Q17)."""
 
 from collections import Counter
 from typing import Any
@@ -28,7 +28,7 @@ for name in ("mail", "failed_mail"):
         sa.Column("id", sa.Integer, primary_key=True, autoincrement=False),
         sa.Column("attempt", sa.Integer),
         sa.Column("lease", sa.DateTime(timezone=True)),
-        *(sa.Column(each, sa.String(20)) for each in ("status", "kind")),
+        *(sa.Column(each, sa.String(20)) for each in ("status", "kind", "error")),
     )
 claim = {
     "row lock": {"claim": RowLock()},
@@ -40,11 +40,13 @@ roles, options = {
     "status": ({"status": "status"}, {}),
     "group": ({"group": "kind"}, {"group": "new", "dead_letter": "failed"}),
 }[PLACE]
-mails = QueueTable(metadata.tables["mail"], id="id", attempt="attempt", **claim, **roles)
+mails = QueueTable(metadata.tables["mail"], id="id", attempt="attempt", error="error", **claim, **roles)
 
 @jobs.subscribe(mails, max_attempts=3, **options)
 async def send(ctx: Context) -> None:
     note("sent", ctx)
+    if ctx.id == 0:
+        os.kill(os.getpid(), 9)
 """
 
 KILL_AFTER_THE_FIRST_CHUNK = f"""
@@ -93,3 +95,17 @@ def test_a_killed_replay_runs_each_row_once(
     assert replay_and_count(0) == ROWS
     assert {each.attempt for each in kit.effects("sent")} == {1}
     assert not complaints([worker])
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_row_that_crashes_its_workers_gets_that_as_its_cause(
+    kill_kit: Any, engine: sa.Engine, form: str, place: str
+) -> None:  # contract: Q17
+    kit = kill_kit(f"FORM, PLACE = {form!r}, {place!r}\n{PROGRAM.replace('attempts=3', 'attempts=1')}", job=FAST)
+    rows, queues, name = Rows(kit, engine), kit.module.app.queues, kit.module.send.name
+    rows.add("mail", {"id": 0, "attempt": 1, "status": "waiting", "kind": "new", "error": "older"})
+    assert kit.start().wait() == -9, kit.story()
+    rows.end_leases("mail")
+    kit.start()
+    wait_until(lambda: queues.dead_rows(name), what=kit.story)
+    assert [row.error for row in queues.dead_rows(name).items] == ["attempts_exhausted"]

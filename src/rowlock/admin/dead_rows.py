@@ -37,7 +37,7 @@ class RowOptions(TypedDict, total=False):
     dry_run: bool
     """Change nothing, and return what would be changed."""
     progress: Callable[[int], object] | None
-    """Called after each chunk of 200 rows with the number changed so far. If it raises, the change stops there."""
+    """Called after each chunk of rows with the number changed so far. If it raises, the change stops there."""
     by: str | None
     """The person or program that makes the change, for the audit log. At most 255 bytes."""
     database: str | None

@@ -256,6 +256,36 @@ def test_an_id_that_died_twice_is_counted_twice_and_not_doubled(live: Live) -> N
     assert (mail.bodies(), mail.bodies(letters)) == (["alone"], [])
 
 
+@pytest.mark.parametrize("verb", ["replay", "purge"])
+def test_a_table_without_an_index_is_scanned_no_more_often_for_more_rows(live: Live, verb: str) -> None:
+    # contract: Q16
+    mail, letters = without_a_key(live)
+    scans = Counter[int]()
+    rows = 0
+
+    @sa.event.listens_for(live.store.engine(), "before_cursor_execute")
+    def count(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+        scans[rows] += "FROM failed_mail" in statement
+
+    for rows in (300, 1_200):
+        mail.execute("DELETE FROM mail")
+        mail.add(*["x"] * rows, table=letters)
+        assert getattr(live.app.queues, verb)("mail") == RowsResult(rows)
+    assert 0 < scans[1_200] <= scans[300]
+
+
+@pytest.mark.parametrize("kind", IDS)
+def test_a_table_without_an_index_can_have_ids_of_any_type(live: Live, kind: str) -> None:
+    # contract: Q16
+    id_type, ids = IDS[kind]
+    mail, letters = without_a_key(live, id_type=id_type)
+    for n, id_ in enumerate(ids):
+        mail.add(str(n), table=letters, id=id_)
+    assert live.app.queues.purge("mail", ids=[id_text(ids[1])]).ids == (ids[1],)
+    assert live.app.queues.replay("mail") == RowsResult(2)
+    assert sorted(mail.bodies()) == ["0", "2"]
+
+
 def test_a_purge_takes_no_more_rows_with_an_id_than_were_chosen(live: Live) -> None:
     # contract: Q16
     mail, letters = without_a_key(live)

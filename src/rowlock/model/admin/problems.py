@@ -15,6 +15,8 @@ class ProblemKind(StrEnum):
     """A database or a queue table can't be read, or Rowlock's tables need a migration or a newer version."""
     UNREADABLE_ROW = "unreadable_row"
     """Rows of one of Rowlock's own tables can't be decoded, and are skipped."""
+    REFUSED_ROW = "refused_row"
+    """Rows stay in their queue table, because the database refuses to store them as dead."""
     CHANGED_SCHEDULE = "changed_schedule"
     """A declared schedule doesn't run until it is accepted. By default, workers refuse to start."""
     NO_WORKERS = "no_workers"

@@ -4,6 +4,9 @@ A chunk is one transaction, which locks its rows, checks that they are still dea
 audit row. So a kill loses and doubles nothing, and running the change again does the rest. The chunks follow the order
 of the ids. A row that a worker gives up again in the meantime is therefore replayed only once.
 
+Without an index on the id, each statement of a chunk reads the whole table. A chunk then has `PAGE` rows instead of
+`BATCH`, so that the scans cost less than the writes.
+
 The transactions are always Rowlock's own. A caller's snapshot could hide the rows that refer to a dead one, and a
 deferred constraint refuses a row only at the commit.
 """
@@ -113,6 +116,8 @@ class TableDeadRows:
         self._dead = TableQueue(db, replace(subscription, table=self._place.description), Timing(0, 0))
         """The table that has the dead rows. Unless there is a dead-letter table, it is that of `_queue`."""
         self._has_own_table = self._dead.table is not self._queue.table
+        self._is_indexed = True
+        """Whether an index finds a dead row by its id. Only a change looks that up."""
 
     @property
     def warning(self) -> str | None:
@@ -183,6 +188,8 @@ class TableDeadRows:
 
     def _among(self, ids: Sequence[Any]) -> sa.ColumnElement[bool]:
         """Return the condition for the rows with these ids that are dead."""
+        if not self._is_indexed:
+            return sa.and_(table_dialect(self._db).in_long_list(self._dead.id, ids), *self._place.conditions)
         return by_ids_where(self._db, self._dead, ids, self._place.conditions)
 
     @contextmanager
@@ -253,6 +260,7 @@ class TableDeadRows:
         deletes = is_move or action is Action.PURGE
         with self._explaining_refusals("read"):
             self._ids_after(None, 0, conn)
+            self._is_indexed = not self._has_own_table or _has_index(conn, self._dead.id)
             checked = None if ids is None else Counter(checked_ids(conn, self._dead, ids))
             return checked, self._read_references(conn, self._dead.table, is_move=is_move) if deletes else ()
 
@@ -260,17 +268,24 @@ class TableDeadRows:
         """Change the rows with these ids. Return False once the limit is reached."""
         rest = list(ids)
         while rest and run.has_room(1):
-            size = BATCH if run.limit is None else min(BATCH, run.limit - run.count)
-            chunk = rest[:size]
+            size = BATCH if self._is_indexed else PAGE
+            size = size if run.limit is None else min(size, run.limit - run.count)
+            self._change_or_split(run, rest[:size])
             del rest[:size]
-            if not self._try_chunk(run, chunk):
-                perform(partial(self._check_statements, run.action))
-                for id_ in chunk:  # one refused row must not keep the others dead
-                    if not self._try_chunk(run, [id_]):
-                        run.results.append(RowsResult(0, conflicts=1))
             if progress is not None:
                 progress(run.count)
         return run.has_room(1)
+
+    def _change_or_split(self, run: _Run, ids: Sequence[Any]) -> None:
+        """Change rows. If the database refuses that, try each half, so that one row doesn't keep the others dead."""
+        if self._try_chunk(run, ids):
+            return
+        if half := len(ids) // 2:
+            self._change_or_split(run, ids[:half])
+            self._change_or_split(run, ids[half:])
+        else:
+            perform(partial(self._check_statements, run.action))
+            run.results.append(RowsResult(0, conflicts=1))
 
     def _try_chunk(self, run: _Run, ids: Sequence[Any]) -> bool:
         """Change rows in one transaction. Return False if the database has refused that, so that nothing changed."""
@@ -393,6 +408,15 @@ class TableDeadRows:
         if self._queue.fifo:
             effect += " Each goes ahead of the newer rows of its group, although some of those may have run already."
         return effect
+
+
+def _has_index(conn: Connection, column: sa.Column[Any]) -> bool:
+    inspector = sa.inspect(conn)
+    table = column.table.name, conn.schema_for_object(column.table)
+    keys = [
+        each["column_names"] for each in (*inspector.get_indexes(*table), *inspector.get_unique_constraints(*table))
+    ]
+    return any(key[:1] == [column.name] for key in (*keys, inspector.get_pk_constraint(*table)["constrained_columns"]))
 
 
 def _within_limit(run: _Run, ids: Sequence[Any], rows: Counter[Any]) -> tuple[tuple[Any, ...], int]:

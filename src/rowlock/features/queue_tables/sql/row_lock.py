@@ -53,10 +53,6 @@ class LockedTable:
             and (attempt is None or candidates.attempt_of(queue, rows[record.id]) == record.attempt + self.counted)
         }
 
-    def refuse(self, id_: Any, seconds: float) -> None:
-        """Skip a row for a while, for example because the table rejected its update."""
-        self.queue.delays.add(id_, seconds)
-
 
 class RowLockedRows(LockedTable):
     """A queue table whose rows stay locked in the claim's transaction. Nothing is written until the settlement."""

@@ -34,6 +34,15 @@ def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[A
     conn.execute(text(f"{insert} {table_dialect(db).increment_starts_clause(now)}"), params | db.now_params())
 
 
+def write_note(conn: Connection, db: SqlContext, source: str, id_: str, note: str) -> None:
+    """Write an entry that counts no start, and has `note` behind its source. `clear_starts` deletes it."""
+    insert = f"""
+INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)
+VALUES (:place, :source, :row_id, 0, {db.dialect.now(db)}) {db.dialect.or_update("place", "source", "started_at")}"""
+    entry = {"place": _place(source, id_), "source": source + note, "row_id": id_[:MAX_TEXT_CHARS]}
+    conn.execute(text(insert), entry | db.now_params())
+
+
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Delete the entries of finished records, in the transaction that settles them."""
     if ids:
