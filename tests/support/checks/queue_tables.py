@@ -17,7 +17,8 @@ def a_torn_page_moves_to_the_dead_letter(page: Any) -> None:
         t.advance(seconds=1)
         t.drain()
         with t.engine().begin() as connection:
-            assert connection.execute(select(orders.c.page, orders.c.kind)).all() == [("torn", "failed")]
+            rows = connection.execute(select(orders.c.page, orders.c.kind, orders.c.error)).all()
+        assert rows == [("torn", "failed", "failed: ValueError")]
 
 
 def the_torn_page_is_replayed(page: Any) -> None:
@@ -26,7 +27,10 @@ def the_torn_page_is_replayed(page: Any) -> None:
         orders.metadata.create_all(t.engine())
         with t.engine().begin() as connection:
             connection.execute(delete(orders))
-            connection.execute(insert(orders), [{"kind": "failed", "page": text} for text in ("torn", "wet")])
+            errors = {"torn": "failed: ValueError", "wet": "timed_out"}
+            connection.execute(
+                insert(orders), [{"kind": "failed", "page": text, "error": errors[text]} for text in errors]
+            )
         assert page.replay_torn_pages() == 1
         with t.engine().begin() as connection:
             kinds = connection.execute(select(orders.c.page, orders.c.kind).order_by(orders.c.id)).all()
