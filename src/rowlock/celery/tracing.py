@@ -63,11 +63,14 @@ def call_traced(
     The `options` are those of `Publisher.sending_as`.
     """
     raised: dict[str, BaseException | None] = {}
-    token = _raised.set(raised)
     result = None
     follow_ups = ()
     try:
-        with attempt.running(), publisher.sending_as(attempt.context(), task_id, **options) as sender:
+        with (
+            _raised.set(raised),
+            attempt.running(),
+            publisher.sending_as(attempt.context(), task_id, **options) as sender,
+        ):
             try:
                 result = trace()
                 error = exception_of(result[1]) if result[0] else None
@@ -80,8 +83,6 @@ def call_traced(
         return None, TaskOutcome("crashed", str(unsent))
     except Exception as refusal:  # noqa: BLE001 - it becomes the job's error
         return result, TaskOutcome("failed", error=portable(refusal), follow_ups=follow_ups)
-    finally:
-        _raised.reset(token)
     is_logged = task_id in raised and logging.getLogger("celery.app.trace").isEnabledFor(logging.ERROR)
     return result, _ended(sender, raised.get(task_id) or error)._replace(follow_ups=follow_ups, is_logged=is_logged)
 

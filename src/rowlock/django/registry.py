@@ -64,12 +64,9 @@ def discover() -> dict[str, str]:
         for each in _submodules(module):
             load(f"{name}.{each}", is_optional)
 
-    token = is_discovering.set(True)
-    try:
+    with is_discovering.set(True):
         for root, is_optional in _roots():
             load(root, is_optional)
-    finally:
-        is_discovering.reset(token)
     return skipped
 
 

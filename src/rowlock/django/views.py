@@ -145,9 +145,6 @@ async def _call(scope: dict[str, Any], body: bytes) -> HttpResponse:
             else:
                 response[name.decode()] = value.decode("latin-1")
 
-    token = request_loop.set(asyncio.get_running_loop())
-    try:
+    with request_loop.set(asyncio.get_running_loop()):
         await _application()(scope, incoming.get, send)
-    finally:
-        request_loop.reset(token)
     return response

@@ -34,11 +34,8 @@ class BudgetSpentError(Exception):
 
 def convert_within[T](max_bytes: int | None, convert: Callable[[Any], T], value: object) -> T:
     """Return `convert(value)`, which gets a budget of its own. Raises `BudgetSpentError`."""
-    token = _left.set([math.inf if max_bytes is None else max_bytes + SLACK_BYTES])
-    try:
+    with _left.set([math.inf if max_bytes is None else max_bytes + SLACK_BYTES]):
         return convert(value)
-    finally:
-        _left.reset(token)
 
 
 def spend(size: int) -> None:
