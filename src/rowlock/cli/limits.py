@@ -22,12 +22,6 @@ Rate = Annotated[
 ]
 
 
-def list_by_default(context: typer.Context) -> None:
-    """Run `rowlock limits list` if no command is given."""
-    if context.invoked_subcommand is None:
-        list_()
-
-
 @exit_on_error
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Show each limit with its concurrency, its rate, and the number of running jobs.

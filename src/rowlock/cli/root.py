@@ -79,6 +79,13 @@ def _build_group(help: str, **commands: Callable[..., Any]) -> typer.Typer:
     return group
 
 
+def _run_by_default(group: typer.Typer, command: Callable[[], Any]) -> None:
+    @group.callback(invoke_without_command=True, no_args_is_help=False)
+    def run_without_command(context: typer.Context) -> None:
+        if context.invoked_subcommand is None:
+            command()
+
+
 _HELP = """Durable jobs in the database you already have.
 
 Most commands take an APP: the module:name of a rowlock.App, for example newsroom.main:app. The default is \
@@ -147,7 +154,7 @@ _schedules = _build_group(
     forget=schedules.forget,
     explain=schedules.explain,
 )
-_schedules.callback(invoke_without_command=True, no_args_is_help=False)(schedules.list_by_default)
+_run_by_default(_schedules, schedules.list_)
 root.add_typer(_schedules, name="schedules")
 _limits = _build_group(
     "List concurrency and rate limits, and change them. Without a command, it lists them.",
@@ -155,7 +162,7 @@ _limits = _build_group(
     set=limits.set_,
     reset=limits.reset,
 )
-_limits.callback(invoke_without_command=True, no_args_is_help=False)(limits.list_by_default)
+_run_by_default(_limits, limits.list_)
 root.add_typer(_limits, name="limits")
 
 
