@@ -104,7 +104,11 @@ def test_whole_payloads_and_errors_need_the_right_to_see_payloads(live: Live, ad
     long = "x" * 5_000 + "end"
     Mail(live, "lease", "status", "error").add_dead(long, error="rejected: secret")
     eve = Visitor(live.app.dashboard(authorize=by_name), EVE)
-    assert long in ada.text("/rows?queue=mail")
+    [link] = re.findall(r'href="([^"]*)">Show all', ada.get("/rows?queue=mail").text)
+    whole = html.unescape(link).partition("#")[0]
+    assert "x" * 201 not in ada.text("/rows?queue=mail")
+    assert long in ada.text(whole)
+    assert "xxxxxxxxxx" not in eve.get(whole).text
     assert not re.search("xxxxxxxxxx|secret", eve.get("/rows?queue=mail").text)
     assert eve.get("/rows?queue=mail&error=sec").status_code == 403
 

@@ -212,3 +212,14 @@ def test_a_sagas_cancel_reaches_its_descendants(app: App, shop: Shop) -> None:  
         assert len(app.jobs.list(state="cancelled").items) == 4
         [parcel] = app.jobs.list(job="parcel").items
         assert f"its parent, job {id}, was cancelled" in app.jobs.explain(parcel.id).sentence
+
+
+def test_a_child_whose_cancel_ends_a_saga_does_not_blame_it(app: App, shop: Shop) -> None:  # contract: H4
+    with TestApp(app, allow_failures=True) as t:
+        id = shop.saga.enqueue().id
+        t.drain()
+        [parcel] = app.jobs.list(job="parcel").items
+        app.jobs.cancel(parcel.id)
+        t.drain()
+        assert app.jobs.get(id).compensation == "done"
+        assert "parent" not in app.jobs.explain(parcel.id).sentence

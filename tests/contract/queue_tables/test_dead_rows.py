@@ -257,7 +257,7 @@ def test_an_id_that_died_twice_is_counted_twice_and_not_doubled(live: Live) -> N
 
 
 @pytest.mark.parametrize("verb", ["replay", "purge"])
-def test_a_table_without_an_index_is_scanned_no_more_often_for_more_rows(live: Live, verb: str) -> None:
+def test_a_table_without_an_index_is_not_scanned_for_each_small_chunk(live: Live, verb: str) -> None:
     # contract: Q16
     mail, letters = without_a_key(live)
     scans = Counter[int]()

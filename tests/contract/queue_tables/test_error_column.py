@@ -183,6 +183,34 @@ async def test_a_refused_value_keeps_the_writes_of_a_transactional_handler(
     assert (errors(mail), mail.bodies(effects)) == ({"a": "rejected"}, ["written"])
 
 
+@pytest.mark.databases("sqlite", reason="Q17: only its triggers can keep a failed statement, or end a transaction")
+@pytest.mark.parametrize(("how", "expected"), [("FAIL", {"a": "rejected"}), ("ROLLBACK", {})])
+def test_a_trigger_that_refuses_a_value_doubles_and_loses_nothing(live: Live, how: str, expected: Any) -> None:
+    # contract: Q17, L8
+    mail = Queue(live, "lease", "attempt", "error")
+    letters, effects = mail.letters("failed_mail"), mail.letters("effects")
+    refuse = f"WHEN length(NEW.error) > 10 BEGIN SELECT RAISE({how}, 'too long'); END"
+    mail.execute(f"CREATE TRIGGER refuses AFTER INSERT ON failed_mail {refuse}")
+
+    @mail.subscribe(transactional=True, timeout=20, max_attempts=3, backoff=3_600, dead_letter=letters)
+    def send(ctx: Context) -> Dead:
+        ctx.connection.execute(effects.insert().values(id=1, body="written"))
+        return Dead("no address")
+
+    mail.add("a")
+    live.app.run_burst()
+    assert errors(mail) == expected
+    assert len(mail.bodies(letters)) == len(mail.bodies(effects)) == len(expected) == 1 - len(mail.rows())
+
+
+def test_a_selection_ignores_case_but_not_accents(live: Live) -> None:
+    # contract: Q17
+    mail = Mail(live, "lease", "status", "error")
+    for error in ("Überlauf", "Uberlauf"):
+        mail.add_dead("x", error=error)
+    assert [row.error for row in mail.queues.dead_rows("mail", error="überLAUF").items] == ["Überlauf"]
+
+
 def test_a_selection_has_pages_and_a_total(live: Live) -> None:
     # contract: Q16, Q17
     mail = Mail(live, "lease", "table", "error")

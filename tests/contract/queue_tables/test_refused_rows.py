@@ -1,5 +1,6 @@
 """The status reports a row whose death the database refuses (Q18)."""
 
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -7,6 +8,7 @@ import sqlalchemy as sa
 
 from rowlock import Dead
 from rowlock.model.attempts.settlement import Returned
+from rowlock.store import schema
 from rowlock.types import Problem
 from support.live import Live
 from support.queue_tables import Queue, SteppedWorker
@@ -70,6 +72,22 @@ def test_a_refusal_is_reported_until_its_row_has_moved_or_is_gone(live: Live) ->
     with SteppedWorker(mail, **options) as worker:
         assert worker.fail_exhausted()
     assert live.app.queues.replay("mail").count == 1
+    assert not refusals(live)
+
+
+def test_an_old_refusal_says_nothing_of_a_new_row_with_its_id(live: Live) -> None:
+    # contract: Q18
+    mail = Queue(live, "lease", "attempt")
+    options: Any = {"max_attempts": 1, "dead_letter": mail.letters("failed_mail", sa.CheckConstraint("body <> 'bad'"))}
+    mail.subscribe(**options)(idle)
+    [id_] = mail.add("bad", attempt=2)
+    with SteppedWorker(mail, **options) as worker:
+        assert not worker.fail_exhausted()
+    assert refusals(live)
+    mail.execute("DELETE FROM mail")
+    with live.store.engine().connect() as connection:
+        connection.execute(schema.row_start.update().values(started_at=datetime.now(UTC) - timedelta(hours=3)))
+    mail.add("new", id=id_)
     assert not refusals(live)
 
 

@@ -75,26 +75,27 @@ def _patterns(word: str) -> list[list[str]]:
     name, _, value = start.partition("=")
     is_json = word[0] + word[-1] in {'""', "[]", "{}"}  # as a list shows a positional argument
     if is_json or not name or not value.strip("="):  # Base64 ends with "=" or "=="
-        return [_in_any_case(each) for each in spellings]
+        return [in_any_case(each) for each in spellings]
     if start != word:
-        return [_in_any_case(each) for each in (f'"{name}":{value}', *spellings)]
+        return [in_any_case(each) for each in (f'"{name}":{value}', *spellings)]
     # Each pattern includes the value's end, or a cancel of `customer=4` would also hit customer 42.
     in_json = [f'"{name}":{value},', f'"{name}":{value}}}', f'"{name}":"{_escaped(value)}"']
-    return [*map(_in_any_case, in_json), *map(_between_separators, spellings)]
+    return [*map(in_any_case, in_json), *map(_between_separators, spellings)]
 
 
 def _escaped(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)[1:-1]
 
 
-def _in_any_case(text: str) -> list[str]:
+def in_any_case(text: str) -> list[str]:
+    """Return a text as the `characters` of `Dialect.contains`."""
     return [_variants().get(_fold(character), character) for character in text]
 
 
 def _between_separators(text: str) -> list[str]:
     # `path=a/b` must not match `path=a/b/c`. A space always separates, because one surrounds each column.
     separators = "".join(each for each in _SEPARATORS if each == " " or each not in text)
-    return [separators if each == " " else each for each in _in_any_case(f" {text} ")]
+    return [separators if each == " " else each for each in in_any_case(f" {text} ")]
 
 
 def _fold(character: str) -> str:

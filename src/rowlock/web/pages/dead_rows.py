@@ -28,7 +28,7 @@ def dead_rows(page: PageContext) -> Response:
         payloads=page.access.payloads,
         database=database,
     )
-    return page.render("dead_rows.html", view=view, rows=rows, id_text=id_text)
+    return page.render("dead_rows.html", view=view, rows=rows, id_text=id_text, whole=page.raw_param("whole"))
 
 
 def preview(page: PageContext) -> Response:

@@ -8,7 +8,6 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import ColumnElement, Table
 
-from rowlock.errors import ArgumentError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.subscription import Subscription
 
@@ -24,19 +23,6 @@ class DeadPlace:
     """The other subscriptions that take these rows as their work."""
     sharers: tuple[Subscription[Any], ...]
     """The other subscriptions whose dead rows can't be told from these."""
-
-    def with_error(self, text: str | None) -> DeadPlace:
-        """Return the rows whose error contains `text`, or all for None. Raises `ArgumentError`."""
-        if text is None:
-            return self
-        if (column := self.description._definition.roles.get("error")) is None:
-            raise ArgumentError(
-                f"Table {self.description.name!r} stores no errors, so its rows can't be selected by one. Choose them "
-                "by their ids, or set error= in the QueueTable."
-            )
-        # The cast also makes an enum or another character set comparable.
-        has_text = sa.cast(column, sa.Text).icontains(text, autoescape=True)
-        return replace(self, conditions=(*self.conditions, has_text))
 
 
 def dead_place(subscription: Subscription[Any], everyone: Sequence[Subscription[Any]]) -> DeadPlace:

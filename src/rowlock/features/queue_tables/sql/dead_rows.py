@@ -23,9 +23,9 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
-from rowlock.errors import DatabaseError, InvalidState
+from rowlock.errors import ArgumentError, DatabaseError, InvalidState
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
-from rowlock.features.queue_tables.model.dead_place import dead_place
+from rowlock.features.queue_tables.model.dead_place import DeadPlace, dead_place
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql import candidates, dead_row_changes
 from rowlock.features.queue_tables.sql.advisory_keys import release_last_keys, try_key
@@ -48,6 +48,7 @@ from rowlock.store.admin.dead_rows import (
     id_text,
     sum_row_results,
 )
+from rowlock.store.admin.text_search import in_any_case
 from rowlock.store.connections.database import Database
 from rowlock.store.connections.operation import RunOn, perform
 from rowlock.store.dialects.time_zones import as_utc
@@ -111,7 +112,7 @@ class TableDeadRows:
     ) -> None:
         self._db = db
         self._read_references = read_references
-        self._place = dead_place(subscription, everyone).with_error(error)
+        self._place = _with_error(db, dead_place(subscription, everyone), error)
         self._queue = TableQueue(db, subscription, Timing(0, 0))
         self._dead = TableQueue(db, replace(subscription, table=self._place.description), Timing(0, 0))
         """The table that has the dead rows. Unless there is a dead-letter table, it is that of `_queue`."""
@@ -270,22 +271,22 @@ class TableDeadRows:
         while rest and run.has_room(1):
             size = BATCH if self._is_indexed else PAGE
             size = size if run.limit is None else min(size, run.limit - run.count)
-            self._change_or_split(run, rest[:size])
+            if not self._try_chunk(run, rest[:size]):
+                perform(partial(self._check_statements, run.action))
+                self._change_halves(run, rest[:size])
             del rest[:size]
             if progress is not None:
                 progress(run.count)
         return run.has_room(1)
 
-    def _change_or_split(self, run: _Run, ids: Sequence[Any]) -> None:
-        """Change rows. If the database refuses that, try each half, so that one row doesn't keep the others dead."""
-        if self._try_chunk(run, ids):
-            return
-        if half := len(ids) // 2:
-            self._change_or_split(run, ids[:half])
-            self._change_or_split(run, ids[half:])
-        else:
-            perform(partial(self._check_statements, run.action))
+    def _change_halves(self, run: _Run, refused: Sequence[Any]) -> None:
+        """Try each half of a refused chunk, so that one row doesn't keep the others dead."""
+        if not (half := len(refused) // 2):
             run.results.append(RowsResult(0, conflicts=1))
+            return
+        for ids in (refused[:half], refused[half:]):
+            if not self._try_chunk(run, ids):
+                self._change_halves(run, ids)
 
     def _try_chunk(self, run: _Run, ids: Sequence[Any]) -> bool:
         """Change rows in one transaction. Return False if the database has refused that, so that nothing changed."""
@@ -402,12 +403,24 @@ class TableDeadRows:
         effect = f"{warning}The rows"
         if self._has_own_table:
             effect += f" move from table {table!r} to {self._queue.description.name!r}. They"
-        effect += " run again as soon as a worker is free, with all their attempts. Their work may be half done."
+        effect += " are due again, with all their attempts. Their work may be half done."
         if warning:
             effect += f" The handler of {self._queue.name!r} runs them, wherever they came from."
         if self._queue.fifo:
             effect += " Each goes ahead of the newer rows of its group, although some of those may have run already."
         return effect
+
+
+def _with_error(db: Database, place: DeadPlace, text: str | None) -> DeadPlace:
+    """Return the rows whose error contains `text`, or all for None. Raises `ArgumentError`."""
+    if text is None:
+        return place
+    if (column := place.description._definition.roles.get("error")) is None:
+        raise ArgumentError(
+            f"Table {place.description.name!r} stores no errors, so its rows can't be selected by one. Choose them "
+            "by their ids, or set error= in the QueueTable."
+        )
+    return replace(place, conditions=(*place.conditions, db.dialect.contains([column.name], in_any_case(text))))
 
 
 def _has_index(conn: Connection, column: sa.Column[Any]) -> bool:

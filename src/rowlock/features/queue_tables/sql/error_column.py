@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError, StatementError
 from rowlock.features.queue_tables.sql.row_errors import is_refusal
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
-from rowlock.store.sql_context import SqlContext, savepoint
+from rowlock.store.sql_context import SqlContext
 
 type Cause = tuple[str, ...]
 """Why a row has died: the category, the error's class and the safe summary, as far as it has them."""
@@ -32,17 +32,22 @@ def write_with_cause(
     conn: Connection, db: SqlContext, queue: TableQueue, cause: Cause, write: Callable[[Changes], object]
 ) -> None:
     """Call `write`, which sends one statement, with the column's new value. An empty `cause` clears the column."""
-    if (column := queue.column("error")) is not None:
-        for value in _values(column, cause):
-            try:
-                with savepoint(conn, db):
-                    write({column: value})
-            except (StatementError, UnicodeError) as error:  # the column's type or the driver can refuse it, too
-                if isinstance(error, DBAPIError) and not is_refusal(db, error):
-                    raise
-            else:
-                return
-    write({})
+    if (column := queue.column("error")) is None:
+        write({})
+        return
+    # SQLite needs the savepoint, too. Its triggers can keep a failed statement's rows, or end the transaction.
+    conn.exec_driver_sql("SAVEPOINT rowlock_cause")
+    for value in _values(column, cause):
+        try:
+            write({column: value})
+            break
+        except (StatementError, UnicodeError) as error:  # the column's type or the driver can refuse it, too
+            if isinstance(error, DBAPIError) and not is_refusal(db, error):
+                raise
+            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_cause")
+    else:
+        write({})
+    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_cause")
 
 
 def _values(column: Column[Any], cause: Cause) -> list[str | None]:

@@ -1,11 +1,12 @@
 """Note the rows whose death the database has refused, so that `app.status()` can report them in any process.
 
 Such a row stays in its queue table, where it looks like a waiting one. Its note is an entry of `rowlock_row_start`,
-with the cause in `source`. The note counts while the row is unfinished, and the row's death or retention deletes it.
+with the cause in `source`. The note counts while the row is unfinished, and workers renew it with each try.
 """
 
 import re
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import sqlalchemy as sa
@@ -20,10 +21,12 @@ from rowlock.store import schema
 from rowlock.store.admin.dead_rows import id_text
 from rowlock.store.dialects.base import digest
 from rowlock.store.driver_errors import server_message
-from rowlock.store.sql_context import SqlContext
+from rowlock.store.sql_context import SqlContext, database_now
 
 MAX_NOTES = 1_000
 """The number of a subscription's latest notes that are read."""
+MAX_AGE = timedelta(hours=2)
+"""How long a note counts. Workers try again within an hour, and later, another row may have its id."""
 _REQUIRED = "a required column has no value"
 _CAUSES = {
     _REQUIRED: ("23502", 1048, 1364, "SQLITE_CONSTRAINT_NOTNULL"),
@@ -54,7 +57,8 @@ def forget(conn: Connection, queue: TableQueue, ids: Sequence[Any]) -> None:
 def ids_by_cause(conn: Connection, db: SqlContext, queue: TableQueue) -> dict[str, list[str]]:
     """Return the ids of the noted rows that are still unfinished, the latest first."""
     c = schema.row_start.c
-    latest = sa.select(c.row_id, c.source).where(c.source.startswith(_source(queue))).order_by(c.started_at.desc())
+    is_current = c.source.startswith(_source(queue)) & (c.started_at > database_now(conn, db) - MAX_AGE)
+    latest = sa.select(c.row_id, c.source).where(is_current).order_by(c.started_at.desc())
     if not (notes := conn.execute(latest.limit(MAX_NOTES)).all()):
         return {}
     is_open = by_ids_where(db, queue, checked_ids(conn, queue, [each.row_id for each in notes]), queue.open)
