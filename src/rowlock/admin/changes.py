@@ -4,6 +4,7 @@ The commands, the dashboard and Django's admin all go through `JobChange`, and o
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
@@ -39,6 +40,11 @@ class Plan(NamedTuple):
     """The dry runs, by database name."""
     times: Mapping[str, datetime]
     """When the plan was made, in each declared database. A job that ends later is left out, with its unseen error."""
+
+    @classmethod
+    def of(cls, ids: Mapping[str, Sequence[int]], times: Mapping[str, datetime]) -> Plan:
+        """Return the plan whose `ids` and `times` have come back from a form."""
+        return cls({name: BulkResult(len(each), 0, ids=tuple(each)) for name, each in ids.items()}, times)
 
     @property
     def ids(self) -> dict[str, list[int]]:
@@ -90,26 +96,26 @@ class JobChange:
         return Plan(self.in_each_schema(find, limit, only), times)
 
     def apply(
-        self,
-        ids: Mapping[str, Sequence[int]],
-        times: Mapping[str, datetime],
-        progress: Callable[[int], ProgressCallback] | None = None,
+        self, plan: Plan, progress: Callable[[int], ProgressCallback] | None = None
     ) -> tuple[dict[str, BulkResult], int]:
         """Change the jobs of a plan that still match, and no others, because more may match the filter by now.
 
-        Return the results by database name, and how many jobs have changed since the plan. `progress` takes the number
-        of a schema's jobs.
+        Return the results by database name, with the jobs that the plan has left out, and how many more were skipped.
+        `progress` takes the number of a schema's jobs.
         """
+        skipped = 0
 
         def change(name: str) -> BulkResult:
-            previewed_at = times.get(self.scope.databases[name].declared_name)
-            report = progress and progress(len(ids[name]))
-            return self.call(ids=ids[name], database=name, previewed_at=previewed_at, progress=report)
+            nonlocal skipped
+            planned = plan.results[name]
+            previewed_at = plan.times.get(self.scope.databases[name].declared_name)
+            report = progress and progress(planned.count)
+            done = self.call(ids=planned.ids, database=name, previewed_at=previewed_at, progress=report)
+            skipped += planned.count - done.count - done.conflicts - done.refused
+            return replace(done, conflicts=done.conflicts + planned.conflicts, refused=done.refused + planned.refused)
 
-        results = self.scope.each(change, ids)
-        return results, sum(
-            len(ids[name]) - each.count - each.conflicts - each.refused for name, each in results.items()
-        )
+        empty = {name: each for name, each in plan.results.items() if not each}
+        return empty | self.scope.each(change, plan.ids), skipped
 
     def in_each_schema(
         self, run: Callable[[str, int | None], BulkResult], limit: int | None, only: Sequence[str] | None = None

@@ -295,14 +295,9 @@ def _change_matching(change: JobChange, limit: int | None, *, dry_run: bool, yes
         may_drop_calls = change.action is Action.CANCEL and change.criteria.is_whole_key  # debounced ones, of no job
         return change.in_each_schema(run, limit) if may_drop_calls and not change.scope.has_several else plan.results
     _confirm(change, plan.results, by_ids=False)
-    results, skipped = change.apply(plan.ids, plan.times, progress)
+    results, skipped = change.apply(plan, progress)
     if skipped:
         output.note(skip_notice(skipped))
-    for name, planned in plan.results.items():  # also count the jobs that the plan has left out
-        done = results.get(name, BulkResult(0, 0))
-        results[name] = replace(
-            done, conflicts=done.conflicts + planned.conflicts, refused=done.refused + planned.refused
-        )
     return results
 
 

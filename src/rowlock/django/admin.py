@@ -100,18 +100,18 @@ class JobAdmin(admin.ModelAdmin):
         change = JobChange(app, Scope([db]), Action(action), {}, by=by)
         try:
             if previewed_at := request.POST.get("previewed_at"):
-                times = {db.declared_name: _time(previewed_at)}
+                plan = Plan.of({db.name: ids}, {db.declared_name: _time(previewed_at)})
             else:
                 plan = change.plan(dry_run=partial(change.dry_run, ids=ids))
                 if change.warnings(plan.total):
                     return self._confirmation(request, change, plan, len(ids))
-                times = plan.times
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
-            results, skipped = copy_context().run(change.apply, {db.name: ids}, times)
+            results, _ = copy_context().run(change.apply, plan)
         except RowlockError as error:
             messages.error(request, str(error))
             return None
         result = results[db.name]
+        skipped = len(ids) - result.count - result.conflicts - result.refused
         level = messages.SUCCESS if result.count == len(ids) else messages.WARNING
         messages.add_message(request, level, change.report(result, skipped))
         return None
