@@ -80,7 +80,8 @@ def dead(
         columns["payload"] = [row.payload or "" for row in page.items]
     output.table(list(columns), list(zip(*columns.values(), strict=True)))
     if cursor is not None:
-        output.note(f"There are {page.total:,} in all. To continue, add --after {quote(cursor)}")
+        how_many = "more" if page.total is None else f"{page.total:,} in all"
+        output.note(f"There are {how_many}. To continue, add --after {quote(cursor)}")
 
 
 def _build_command(verb: str, help: str) -> Callable[..., None]:

@@ -105,6 +105,7 @@ class JobAdmin(admin.ModelAdmin):
                 plan = change.plan(dry_run=partial(change.dry_run, ids=ids))
                 if change.warnings(plan.total):
                     return self._confirmation(request, change, plan, len(ids))
+                plan = plan._replace(times={})  # nobody has seen a preview that a later error could outdate
             # In a copy of the context, so that this thread's next request doesn't count as the canceller.
             results, _ = copy_context().run(change.apply, plan)
         except RowlockError as error:

@@ -41,7 +41,7 @@ def test_the_list_has_pages_and_shows_payloads_only_on_request(cli: Cli, mail: M
     assert cli("queues", "dead", "mail", "--after", str(first), "--payload", "--json").json == {
         "items": [{"id": str(second), "run_at": None, "payload": "other", "error": None}],
         "next": None,
-        "total": 2,
+        "total": None,
         "table": "failed_mail",
         "warning": None,
     }

@@ -136,7 +136,7 @@ def test_punctuation_doesnt_widen_a_cancel(app: App) -> None:  # contract: O1
     for search in "text=,", "text=, post", "text=…", 'text="…':
         with pytest.raises(ArgumentError, match="has no value"):
             app.jobs.cancel(search=search)
-    for search in ",", "…", "…,", ", ,", '"' + "\\" * 199:
+    for search in ",", "…", "…,", "post …", '"…', ", ,", '"' + "\\" * 199:
         assert not app.jobs.cancel(search=search)
 
 

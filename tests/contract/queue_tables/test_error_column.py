@@ -219,7 +219,7 @@ def test_a_selection_has_pages_and_a_total(live: Live) -> None:
     first = mail.queues.dead_rows("mail", error="a_b", limit=2)
     rest = mail.queues.dead_rows("mail", error="a_b", after=first.next)
     assert [row.error for row in first.items + rest.items] == ["a_b", "A_B", "a_b/\\'"]
-    assert (first.total, rest.total, mail.queues.dead_rows("mail", limit=1).total) == (3, 3, 6)
+    assert (first.total, rest.total, mail.queues.dead_rows("mail", limit=1).total) == (3, None, 6)
     assert mail.queues.purge("mail", error="/\\'") == RowsResult(1)
     assert mail.queues.purge("mail", error="axb", ids=[first.next]) == RowsResult(0, not_dead=1)
 

@@ -40,8 +40,8 @@ class DeadRowPage:
     """The table that has the rows: the queue table, or its dead-letter table."""
     warning: str | None = None
     """Names the other subscriptions that the rows may belong to, if there are any. A change then needs `ids`."""
-    total: int = 0
-    """The number of rows on all pages."""
+    total: int | None = None
+    """The number of rows on all pages. Only the first page has it."""
 
     def __bool__(self) -> bool:
         return bool(self.items)

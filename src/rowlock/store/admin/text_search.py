@@ -22,6 +22,8 @@ _CUT = "…"
 """The mark with which a list ends a text that it has cut."""
 _QUOTED = rf"""(?<![^\s=:,\[{{])"(?>\\["\\]|[^"])*?(?:"|{_CUT}(?=, |$))"""
 """A JSON string where a value can begin. It ends at its closing quote, or where a list has cut it."""
+_CUT_ARGUMENT = re.compile(rf",[^\w,]*{_CUT}$")
+"""The end of a list's arguments, if it has cut the last one before its first letter."""
 _WORD = re.compile(rf"job #?[0-9]+(?![^\s,])|(?:{_QUOTED}|\S)+", re.IGNORECASE)
 
 
@@ -47,7 +49,7 @@ class TextSearch:
 
 def words_of(search: str) -> tuple[str, ...]:
     """Split a search as a list joins arguments. `job 42` and `name="Ann Lee"` are one word each, without a comma."""
-    words = [each.removesuffix(",") for each in _WORD.findall(search) if each.strip(f",{_CUT}")]
+    words = [each.removesuffix(",") for each in _WORD.findall(_CUT_ARGUMENT.sub("", search)) if each != ","]
     return tuple(dict.fromkeys(words)) or (search,)  # without a word, all jobs would match
 
 
@@ -70,14 +72,14 @@ def _contains(text: str, pattern: list[str]) -> bool:
 
 def _patterns(word: str) -> list[list[str]]:
     """Return the ways in which a word can be stored, each as the `characters` of `Dialect.contains`."""
-    start = word.removesuffix(_CUT) or word
+    start = word.removesuffix(_CUT) if any(map(str.isalnum, word)) else word  # a mere quote would match all jobs
     spellings = sorted({start, _escaped(start)})
     name, _, value = start.partition("=")
     is_json = word[0] + word[-1] in {'""', "[]", "{}"}  # as a list shows a positional argument
     if is_json or not name or not value.strip("="):  # Base64 ends with "=" or "=="
         return [in_any_case(each) for each in spellings]
     if start != word:
-        return [in_any_case(each) for each in (f'"{name}":{value}', *spellings)]
+        return [in_any_case(each) for each in (f'"{name}":{value}', f'"{name}":"{_escaped(value)}', *spellings)]
     # Each pattern includes the value's end, or a cancel of `customer=4` would also hit customer 42.
     in_json = [f'"{name}":{value},', f'"{name}":{value}}}', f'"{name}":"{_escaped(value)}"']
     return [*map(in_any_case, in_json), *map(_between_separators, spellings)]

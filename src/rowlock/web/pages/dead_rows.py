@@ -1,5 +1,8 @@
 """The dead rows of a queue table: their list, and the preview and the form that replay or purge them."""
 
+from dataclasses import replace
+from functools import partial
+
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
@@ -20,14 +23,10 @@ def dead_rows(page: PageContext) -> Response:
     """List a subscription's dead rows."""
     queue, database = _subscription(page)
     view = _view(page)
-    rows = page.views.queues.dead_rows(
-        queue,
-        limit=PAGE_SIZE,
-        after=view["after"],
-        error=view["error"],
-        payloads=page.access.payloads,
-        database=database,
-    )
+    read = partial(page.views.queues.dead_rows, queue, error=view["error"], database=database)
+    rows = read(limit=PAGE_SIZE, after=view["after"], payloads=page.access.payloads)
+    if rows.total is None:
+        rows = replace(rows, total=read(limit=1).total)
     return page.render("dead_rows.html", view=view, rows=rows, id_text=id_text, whole=page.raw_param("whole"))
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.model.claim_forms import uses_locks
-from rowlock.features.queue_tables.sql import settle, start_log
+from rowlock.features.queue_tables.sql import refused_rows, settle, start_log
 from rowlock.features.queue_tables.sql.candidates import by_ids_where
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.error_column import Changes, write_with_cause
@@ -46,6 +46,7 @@ def replay(
         if conn.execute(arrived.select_from(queue.table)).scalar_one() != conn.execute(expected).scalar_one():
             raise Ignored
         delete(conn, dead, is_chosen)
+    refused_rows.forget(conn, queue, ids)
     if uses_locks(queue.claim):  # crashes before a row's death must not count against its new attempts
         start_log.clear_starts(conn, queue.name, ids)
     db.dialect.enqueue.notify(conn, db, queue.name)

@@ -143,7 +143,7 @@ class TableDeadRows:
                 cursor = [] if after is None else checked_ids(conn, self._dead, [after])
                 ids = self._ids_after(cursor[0] if cursor else None, limit + 1, conn)
                 rows = self._read_rows(conn, ids[:limit], payloads=payloads) if ids else []
-                total = count_dead(conn, self._place)
+                total = count_dead(conn, self._place) if after is None else None
             last = ids[limit - 1] if len(ids) > limit else None
             return DeadRowPage(rows, last, self._dead.description.name, self.warning, total)
 

@@ -50,7 +50,7 @@ def note(conn: Connection, db: SqlContext, queue: TableQueue, id_: Any, error: D
 
 
 def forget(conn: Connection, queue: TableQueue, ids: Sequence[Any]) -> None:
-    """Delete the notes of rows that have died."""
+    """Delete the notes of rows that have died after all, and are replayed."""
     start_log.clear_starts(conn, _source(queue), [id_text(each) for each in ids])
 
 
