@@ -119,6 +119,7 @@ class TableDeadRows:
         self._has_own_table = self._dead.table is not self._queue.table
         self._is_indexed = True
         """Whether an index finds a dead row by its id. Only a change looks that up."""
+        self._driver = ""
 
     @property
     def warning(self) -> str | None:
@@ -190,7 +191,9 @@ class TableDeadRows:
     def _among(self, ids: Sequence[Any]) -> sa.ColumnElement[bool]:
         """Return the condition for the rows with these ids that are dead."""
         if not self._is_indexed:
-            return sa.and_(table_dialect(self._db).in_long_list(self._dead.id, ids), *self._place.conditions)
+            return sa.and_(
+                table_dialect(self._db).in_long_list(self._dead.id, ids, self._driver), *self._place.conditions
+            )
         return by_ids_where(self._db, self._dead, ids, self._place.conditions)
 
     @contextmanager
@@ -262,6 +265,7 @@ class TableDeadRows:
         with self._explaining_refusals("read"):
             self._ids_after(None, 0, conn)
             self._is_indexed = not self._has_own_table or _has_index(conn, self._dead.id)
+            self._driver = conn.dialect.driver
             checked = None if ids is None else Counter(checked_ids(conn, self._dead, ids))
             return checked, self._read_references(conn, self._dead.table, is_move=is_move) if deletes else ()
 
