@@ -172,7 +172,7 @@ def test_a_preview_counts_the_parents_that_may_fail(app: App, shop: Shop, previe
     with TestApp(app) as t:
         order = shop.order.enqueue(3)
         t.drain()
-        all_have(previews("cancel", "label", "pending"), "3 waiting parent jobs may fail")
+        all_have(previews("cancel", "label", "pending"), "4 waiting parent jobs may fail")  # the order, too
         none_has(previews("cancel", "label", "pending"), "child job")
         all_have(previews("cancel", "parcel", "pending"), "up to 6 child jobs. 1 waiting parent job may fail")
 

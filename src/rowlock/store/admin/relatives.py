@@ -56,7 +56,15 @@ SELECT child.id, CASE WHEN {changes} THEN 1 ELSE 0 END, CASE WHEN child.claimed_
 
 
 def waiting_parents(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
-    """Return the other jobs that wait for one of these as their child."""
+    """Return the other jobs that wait for one of these, as their child or through other waiting parents."""
+    level = set(ids)
+    seen = set(ids)  # with keys, a child can be its own ancestor
+    while level := _parents_waiting_for(conn, db, level) - seen:
+        seen |= level
+    return seen.difference(ids)
+
+
+def _parents_waiting_for(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     parents: set[int] = set()
     for part in batched(sorted(ids), CHUNK):
         # Select the end. In the WHERE clause, it could make the optimizer read all open batches.
@@ -65,4 +73,4 @@ SELECT p.id, p.state, b.ended_at FROM rowlock_batch_job m JOIN rowlock_batch b O
   JOIN rowlock_job p ON p.id = b.parent_id WHERE m.job_id {db.dialect.in_ids(part)}"""
         rows = fetch(conn, uncached(statement))
         parents.update(id for id, state, ended_at in rows if ended_at is None and state in ACTIVE)
-    return parents.difference(ids)
+    return parents
