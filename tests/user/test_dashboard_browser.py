@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +139,23 @@ def test_an_outage_in_half_of_24_schemas_is_found_and_cured_in_five_clicks(
         page.get_by_role("heading", name=re.compile("All is quiet|Nothing needs you")).wait_for()
         page.close()
     assert sorted(shop.charged) == [(name, order) for name, own in ORDERS.items() for order in own]
+
+
+IS_CLIPPED = "[...document.querySelectorAll('html, .panel')].some((each) => each.scrollWidth > each.clientWidth)"
+
+
+def test_the_tables_of_tenants_fit_a_small_window(outage: tuple[Shop, TestApp], chromium: Any) -> None:
+    # contract: D1, V6
+    shop, _ = outage
+    shop.app.queues.pause("billing", database="default.tenant_01")
+    dashboard = shop.app.dashboard(authorize=lambda _: Access("ada", act=True, payloads=True, schemas=TENANTS[:4]))
+    with served(dashboard) as address, closing(chromium.new_page(base_url=address)) as page:
+        for path in "/jobs?state=dead", "/queues":
+            page.goto(path)
+            for width in 390, 761, 961, 1101, 1201:  # the narrowest of each layout
+                page.set_viewport_size({"width": width, "height": 800})
+                assert not page.evaluate(IS_CLIPPED), (path, width)
+                assert page.locator("td:has(.tag)").first.bounding_box()["width"] >= 150, (path, width)
 
 
 @pytest.mark.parametrize("payloads", [False, True])
