@@ -114,7 +114,7 @@ def summary_and_details(explanation: Explanation, record: JobRecord) -> tuple[st
     worker = "worker " if explanation.state is State.RUNNING else ""
     summary, *details = explanation.clauses
     sentence = worker + summary
-    details_text = "; ".join(details)
+    details_text = with_stop("; ".join(details)) if details else ""
     return f"{sentence[:1].upper()}{sentence[1:]}.", f"{details_text[:1].upper()}{details_text[1:]}"
 
 
