@@ -36,6 +36,11 @@ class CannotStart(Exception):
     """A throw-away server can't be started. The message says why."""
 
 
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

@@ -1,6 +1,5 @@
 """Rowlock in a Django project. Most assertions are in the project's own tests, in support/django_project/shop."""
 
-import socket
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +12,7 @@ from support.browser import browser
 from support.databases import Database, new_name
 from support.django_site import PYTHON, Site, all_drivers
 from support.installed import skip_or_fail
-from support.own import free_port
+from support.own import free_port, is_listening
 from support.secured import secured
 from support.waiting import wait_until
 
@@ -411,11 +410,6 @@ SERVERS = {
     "wsgi": "manage.py runserver --noreload {port}",
     "asgi": "-m uvicorn --factory django.core.asgi:get_asgi_application --port {port}",
 }
-
-
-def is_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.rest
