@@ -266,4 +266,4 @@ def test_a_command_skips_the_jobs_that_die_again_while_it_asks(
     monkeypatch.setattr("rowlock.cli.output.confirm", lambda _: die_again(table, ids[0]))
     result = cli("jobs", "purge", *(map(str, ids) if by_ids else ("--state", "dead")))
     assert remaining(app) == ids[:1]
-    assert "since the preview" in result.err
+    assert ("has ended since the preview" if by_ids else "Skipped 1 job that changed in the meantime") in result.err

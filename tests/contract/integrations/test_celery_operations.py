@@ -83,7 +83,9 @@ def test_only_a_try_that_returned_counts_as_succeeded(shop: Shop, kit, ada, monk
     assert [len(shop.jobs(state=each)) for each in ("retried", "succeeded")] == [3, 1]
     for address in ("/jobs", "/jobs?queue=celery", "/jobs?search=charge", "/jobs?job=charge&state=succeeded"):
         assert "Succeeded 1 Retried 3" in ada.text(address)
-    assert [jobs_command._job_row(job, job.created_at)[1] for job in shop.jobs()] == ["retried"] * 3 + ["succeeded"]
+    assert [jobs_command._job_row(job, job.created_at, None)[1] for job in shop.jobs()] == ["retried"] * 3 + [
+        "succeeded"
+    ]
     monkeypatch.setattr(counts, "EXACT", 1)
     estimates = {each.state: each.count for each in shop.app.jobs.counts() if each.estimated}
     assert estimates["retried"] > estimates["succeeded"]
