@@ -31,6 +31,7 @@ class Mail(Base):
     locked_until: Mapped[datetime | None]
     locked_by: Mapped[str | None]
     extra: Mapped[str | None]
+    last_error: Mapped[str | None]
     account: Mapped[int | None]
 
 
@@ -57,6 +58,7 @@ def test_every_role_can_be_given_in_each_way() -> None:
         "attempt": "tries",
         "processed_at": "done_at",
         "status": "state",
+        "error": "last_error",
         "lease": "locked_until",
         "token": "locked_by",
         "headers": "extra",
