@@ -116,7 +116,7 @@ def repair_an_order(ann: Operator) -> None:
 def repair_the_letters(ann: Operator) -> None:
     ann.open("/rows?queue=letter", until="3 in table letter")
     assert ann.text.count("failed: ConnectionError") == 2
-    ann.page.locator("tbody summary").press("Enter")
+    ann.click("Show all")
     assert LONG_LETTER in ann.text
     ann.page.get_by_label("Choose row 2").check()
     ann.click("Replay…")

@@ -185,7 +185,7 @@ def test_a_job_with_a_sentinel_runs_from_code_a_schedule_and_the_cli(project: Pr
             KEEP = sentinel("KEEP")
 
             @app.job(name="update", lock="user:{email}")
-            def update(email: str | None | KEEP = KEEP) -> None: print("got", email)
+            def update(email: str | None | KEEP = KEEP) -> None: print(f"got {email}")  # in one piece
         """)
     )
     project.run("from shop import *; app.migrate()")

@@ -47,7 +47,7 @@ class _Command(TyperCommand):
         for param in self.params:
             text = str(ctx.params.get(param.name)).removeprefix("every ")
             takes_seconds = param.metavar in {"SPAN", "DURATION", "EXPR"} and param.name not in AGES
-            if takes_seconds and lacks_unit(text) and not ctx.params.get("json"):
+            if takes_seconds and lacks_unit(text) and text != "0" and not ctx.params.get("json"):
                 output.note(f"{text} has no unit, so it is read as {text} {'second' if text == '1' else 'seconds'}.")
         return super().invoke(ctx)
 

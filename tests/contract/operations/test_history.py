@@ -122,8 +122,8 @@ def test_charts_show_the_median_and_the_95th_percentile(
     week = ada.text("/charts?queue=q&period=7d")
     assert "Succeeded 10 attempts Failed 1 9.1 % of all attempts" in week
     assert "Run time peak 2 h: median 90 s, p95 90 s" in week
-    assert "no attempts in the last 24 hours" in ada.text("/charts?job=c")
-    assert "no attempts in the last hour" in ada.text("/charts?job=nightly&period=1h")
+    assert "no attempts of job c in the last 24 hours" in ada.text("/charts?job=c")
+    assert "no attempts of job nightly in the last hour" in ada.text("/charts?job=nightly&period=1h")
     assert ada.get("/charts?period=1y").status_code == 400
 
 
