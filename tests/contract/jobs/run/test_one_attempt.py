@@ -240,13 +240,17 @@ async def test_only_a_cut_during_its_transaction_ends_a_job(
                 cut_connections()
             conn.exec_driver_sql("SELECT 1")
 
+        def ends() -> list[str]:
+            """Leave out the requeue of a job whose transaction couldn't begin. `starts` shows that it hasn't run."""
+            return [event.state for event in live.events_of("settled") if event.state != "pending"]
+
         jobs = writers(live, write)[kind].using(delay="1h").enqueue_many([None] * 3)
         async with live.worker():
             for number, job in enumerate(jobs, start=1):
                 Table(engine).write("UPDATE rowlock_job SET run_at = created_at WHERE id = :id", id=job.id)
-                await wait_until_async(lambda number=number: len(live.events_of("settled")) >= number)
+                await wait_until_async(lambda number=number: len(ends()) >= number)
                 cut_connections()  # they are idle now
-        assert [event.state for event in live.events_of("settled")] == ["succeeded", "succeeded", "dead"]
+        assert ends() == ["succeeded", "succeeded", "dead"]
         assert len(starts) == 3
         assert is_called_half_done(live.app, jobs[2].id) == {True}
 
