@@ -333,7 +333,8 @@ def test_a_command_says_that_it_reads_a_bare_number_as_seconds(cli: Any, desk: A
         assert "90 has no unit, so it is read as 90 seconds." in cli(*command, option, "90").err
         assert "no unit" not in cli(*command, option, "90s").err
         assert "no unit" not in cli(*command, option, "90", "--json").err  # or cron would send mail
-    assert "read as 0 seconds." in cli("jobs", "enqueue", "quiet", "--wait", "0").err
+    assert "read as 0.01 seconds." in cli("jobs", "enqueue", "quiet", "--wait", "0.01").err
+    assert "no unit" not in cli("jobs", "enqueue", "quiet", "--wait", "0").err
     assert "read as" not in cli("jobs", "list", "--older-than", "90").sentence
     for interval in ("90", "every 90"):
         assert "read as 90 seconds." in cli("schedules", "put", "often", "quiet", interval).err
