@@ -68,6 +68,7 @@ class JobChange:
         self.call: Callable[..., Any] = partial(getattr(StoredJobs(app), action), **filter, **options)
         """The method of `app.jobs`, for a change that needs no plan."""
         self._restart: bool = options.get("restart", False)
+        self._force: bool = options.get("force", False)
 
     def dry_run(self, database: str, limit: int | None, ids: Sequence[int] | None = None) -> BulkResult:
         """Return what would change in one database: at most `limit` jobs, and only these `ids` if they are given."""
@@ -75,8 +76,8 @@ class JobChange:
 
     def describe(self, database: str, ids: Sequence[int]) -> BulkResult:
         """Return what `dry_run` would, for jobs that the caller has checked in another way."""
-        found = BulkResult(len(ids), 0, ids=tuple(ids))
-        return self.scope.databases[database].run(with_effects, self.action, found, restart=self._restart)
+        selected = BulkResult(len(ids), 0, ids=tuple(ids))
+        return self.scope.databases[database].run(with_effects, self.action, selected, restart=self._restart)
 
     def plan(
         self,
@@ -145,7 +146,8 @@ class JobChange:
 
     def summary(self, count: int, *, dry_run: bool = False) -> str:
         """Return words such as "3 jobs replayed", without a full stop."""
-        if self.action is Action.CANCEL and self.criteria.state in DEAD_LETTERS:  # only sagas can be cancelled then
+        # Only sagas can be cancelled in these states. Force drops their compensations.
+        if self.action is Action.CANCEL and self.criteria.state in DEAD_LETTERS and not self._force:
             return f"{pluralize(count, 'job')} {'would' if dry_run else 'will'} compensate"
         if_running = ", or asked to stop if running" if self.action is Action.CANCEL else ""
         return f"{pluralize(count, 'job')} {'would be ' if dry_run else ''}{self.participle}{if_running}"

@@ -5,6 +5,7 @@ import io
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from rowlock import App, Context, Dead, JobGroup
 from rowlock.testing import TestApp
 from support.cli import Result, commands
 from support.crawler import targets_in
+from support.jobtable import JobTable
 from support.live import Live
 from support.visitor import Visitor, by_name
 from support.waiting import wait_until_async
@@ -223,3 +225,12 @@ def test_a_child_whose_cancel_ends_a_saga_does_not_blame_it(app: App, shop: Shop
         t.drain()
         assert app.jobs.get(id).compensation == "done"
         assert "parent" not in app.jobs.explain(parcel.id).sentence
+
+
+def test_a_forced_cancel_of_a_dead_saga_promises_no_compensation(
+    app: App, table: JobTable, cli_of: Callable[[App], Cli]
+) -> None:  # contract: O2
+    table.dead(compensation="outstanding")
+    cancel = partial(cli_of(app), "jobs", "cancel", "--state", "dead", "--dry-run")
+    assert cancel().out.startswith("1 job would compensate")
+    assert cancel("--force").out.startswith("1 job would be cancelled")

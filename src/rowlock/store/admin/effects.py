@@ -11,19 +11,19 @@ from rowlock.store.admin.causes import causes_of
 from rowlock.store.sql_context import SqlContext
 
 
-def with_effects(conn: Connection, db: SqlContext, action: Action, found: BulkResult, *, restart: bool) -> BulkResult:
-    """Return `found` with the causes of its jobs, and the numbers of other jobs that the action reaches."""
-    ids = found.ids
+def with_effects(conn: Connection, db: SqlContext, action: Action, result: BulkResult, *, restart: bool) -> BulkResult:
+    """Return `result` with the causes of its jobs, and the numbers of other jobs that the action reaches."""
+    ids = result.ids
     descendants: set[int] = set()
     if action is Action.CANCEL or restart:
         descendants = relatives.cancelled_with(conn, db, ids)
     elif action is Action.REPLAY:
         descendants = relatives.replayed_with(conn, db, ids)
-    found = replace(found, causes=causes_of(conn, db, ids), descendants=len(descendants))
+    result = replace(result, causes=causes_of(conn, db, ids), descendants=len(descendants))
     if action is Action.REPLAY:
-        found = replace(found, half_done=len(half_done.among(conn, db, ids)))
+        result = replace(result, half_done=len(half_done.among(conn, db, ids)))
     if action in {Action.CANCEL, Action.PURGE}:
-        found = replace(found, waiting_parents=len(relatives.waiting_parents(conn, db, ids) - descendants))
+        result = replace(result, waiting_parents=len(relatives.waiting_parents(conn, db, ids) - descendants))
     if action is Action.CANCEL:
-        found = replace(found, successors=sum(each.count_waiting_calls(conn, db, ids) for each in db.features))
-    return found
+        result = replace(result, successors=sum(each.count_waiting_calls(conn, db, ids) for each in db.features))
+    return result
