@@ -59,7 +59,7 @@ def commands(capsys: pytest.CaptureFixture[str], folder: Path) -> Iterator[Calla
     finally:
         for number, handler in handlers.items():  # `demo` installs a signal handler that would outlive the command
             signal.signal(number, handler)
-        error_exit._Debug.is_on = False
+        error_exit.Debug.is_on = False
         group_registry._groups = groups
         sys.path[:] = path
         for name in set(sys.modules) - modules:

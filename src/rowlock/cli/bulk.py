@@ -31,12 +31,9 @@ lazy from rowlock.store.admin.causes import causes_to_list
 lazy from rowlock.store.sql_context import database_now
 
 _IDS_HELP = "Only these jobs. If one is refused, the command says why, changes the others, and exits with 1."
-Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", description=_IDS_HELP, show_default=False)]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="ID", description=_IDS_HELP)]
 MaxOption = Annotated[
-    int | None,
-    typer.Option(
-        "--limit", ge=1, le=MAX_ID, description="Change at most this many jobs, oldest first.", show_default=False
-    ),
+    int | None, typer.Option("--limit", ge=1, le=MAX_ID, description="Change at most this many jobs, oldest first.")
 ]
 Runnable = Annotated[bool, typer.Option("--runnable", description="Only blocked jobs that this program can now run.")]
 Restart = Annotated[

@@ -19,22 +19,16 @@ lazy from rowlock.admin.dead_rows import PARTICIPLES, RowChange
 lazy from rowlock.store.admin.audit import Action
 lazy from rowlock.store.admin.dead_rows import RowsResult, id_text
 
-Name = Annotated[
-    str,
-    typer.Argument(metavar="QUEUE", description="The subscription's name, as in `queues list`.", show_default=False),
-]
+Name = Annotated[str, typer.Argument(metavar="QUEUE", description="The subscription's name, as in `queues list`.")]
 Payload = Annotated[bool, typer.Option("--payload", description="Show the whole payloads. They may contain secrets.")]
 Ids = Annotated[
-    list[str] | None,
-    typer.Option("--id", metavar="ID", description="Only the row with this id. Can be repeated.", show_default=False),
+    list[str] | None, typer.Option("--id", metavar="ID", description="Only the row with this id. Can be repeated.")
 ]
 Error = Annotated[
-    str | None,
-    typer.Option("--error", metavar="TEXT", description="Only rows whose error contains this.", show_default=False),
+    str | None, typer.Option("--error", metavar="TEXT", description="Only rows whose error contains this.")
 ]
 MaxOption = Annotated[
-    int | None,
-    typer.Option("--limit", ge=1, le=MAX_ID, description="Change at most this many rows.", show_default=False),
+    int | None, typer.Option("--limit", ge=1, le=MAX_ID, description="Change at most this many rows.")
 ]
 DryRun = Annotated[
     bool, typer.Option("--dry-run", description="Change nothing, and say how many rows would be changed.")

@@ -14,7 +14,6 @@ Input = Annotated[
     typer.Option(
         "--input",
         metavar="PATH",
-        show_default=False,
         description="A folder of Markdown, or one file. Can be repeated. By default, a few articles "
         "that come with Rowlock.",
     ),
@@ -24,7 +23,6 @@ Output = Annotated[
     typer.Option(
         "--output",
         metavar="DIR",
-        show_default=False,
         description="Where to keep the database and the pages. The default is a temporary directory.",
     ),
 ]

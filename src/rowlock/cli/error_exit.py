@@ -16,18 +16,10 @@ class CommandError(RowlockError):
     """A command can't do what it was asked for."""
 
 
-class _Debug:
+class Debug:
+    """The option `--debug`, which shows the tracebacks of failures."""
+
     is_on = False
-
-
-def show_tracebacks() -> None:
-    """Show tracebacks of failures from now on."""
-    _Debug.is_on = True
-
-
-def shows_tracebacks() -> bool:
-    """Return whether the command was started with `--debug`."""
-    return _Debug.is_on
 
 
 def exit_on_error[**P, T](command: Callable[P, T]) -> Callable[P, T]:
@@ -48,8 +40,8 @@ def exit_on_error[**P, T](command: Callable[P, T]) -> Callable[P, T]:
 
 def print_error(error: Exception) -> None:
     """Print an error. Only Rowlock's own messages are shown, because others may contain secrets."""
-    if _Debug.is_on:
+    if Debug.is_on:
         for part in traceback.format_exception(error):
             output.notes(mask_urls(part.rstrip()))
-    hint = "" if _Debug.is_on or isinstance(error, RowlockError) else " (--debug shows the traceback)"
+    hint = "" if Debug.is_on or isinstance(error, RowlockError) else " (--debug shows the traceback)"
     output.notes(f"rowlock: {describe_error(error)}{hint}")

@@ -13,13 +13,9 @@ lazy from rowlock.admin.schemas.scope import format_names
 lazy from rowlock.admin.schemas.sums import sum_limits
 lazy from rowlock.store.admin.limits import LimitInfo, declared_in_words
 
-Name = Annotated[str, typer.Argument(metavar="NAME", description="The limit's name.", show_default=False)]
-Concurrency = Annotated[
-    int | None, typer.Option("--concurrency", ge=0, description="How many jobs can run at once.", show_default=False)
-]
-Rate = Annotated[
-    int | None, typer.Option("--rate", ge=0, description="How many jobs can start per window.", show_default=False)
-]
+Name = Annotated[str, typer.Argument(metavar="NAME", description="The limit's name.")]
+Concurrency = Annotated[int | None, typer.Option("--concurrency", ge=0, description="How many jobs can run at once.")]
+Rate = Annotated[int | None, typer.Option("--rate", ge=0, description="How many jobs can start per window.")]
 
 
 @exit_on_error

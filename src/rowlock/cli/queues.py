@@ -14,7 +14,7 @@ lazy from rowlock.admin.queues import QueueInfo, schemas_of_queue
 lazy from rowlock.admin.schemas.scope import format_names
 lazy from rowlock.admin.schemas.sums import sum_queues
 
-Name = Annotated[str, typer.Argument(metavar="QUEUE", description="The queue's name.", show_default=False)]
+Name = Annotated[str, typer.Argument(metavar="QUEUE", description="The queue's name.")]
 
 
 @exit_on_error

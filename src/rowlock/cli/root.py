@@ -1,7 +1,7 @@
 """The root command and its subcommands."""
 
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 lazy from importlib.metadata import version
 
 import typer
@@ -26,22 +26,23 @@ from rowlock.model.admin.job_filter import AGES
 from rowlock.model.helpers.durations import lacks_unit
 
 
-def _hide_flag_types(params: list[Any]) -> list[Any]:
-    """Hide the type of flags in the help. Some versions of Typer print `--help <bool>`, although it takes no value."""
-    for param in params:
-        if getattr(param, "is_flag", False):
-            param.metavar = ""
-    return params
+class _ParserMixin:
+    """The parsing that commands and groups share."""
 
-
-class _Command(TyperCommand):
     def get_params(self, ctx: Any) -> list[Any]:
-        return _hide_flag_types(super().get_params(ctx))
+        """Hide the type of flags. Some versions of Typer print `--help <bool>`, although it takes no value."""
+        params = cast("Any", super()).get_params(ctx)
+        for param in params:
+            if getattr(param, "is_flag", False):
+                param.metavar = ""
+        return params
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         refuse_dropped_values(ctx, args)
-        return super().parse_args(ctx, args)
+        return cast("Any", super()).parse_args(ctx, args)
 
+
+class _Command(_ParserMixin, TyperCommand):
     def invoke(self, ctx: Any) -> Any:
         """Say how a duration without a unit is read. With --json, a note would only make cron send mail."""
         for param in self.params:
@@ -52,14 +53,7 @@ class _Command(TyperCommand):
         return super().invoke(ctx)
 
 
-class _Group(TyperGroup):
-    def get_params(self, ctx: Any) -> list[Any]:
-        return _hide_flag_types(super().get_params(ctx))
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        refuse_dropped_values(ctx, args)
-        return super().parse_args(ctx, args)
-
+class _Group(_ParserMixin, TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if args[0] == "worker" and ctx.parent is None and not ctx.resilient_parsing:  # Typer would suggest `workers`
             ctx.fail("No such command 'worker'. Use 'run' to start a worker, or 'workers' to list them.")
