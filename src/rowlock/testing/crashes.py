@@ -78,18 +78,16 @@ class Crashes:
             return
         code = inspect.unwrap(self._handler).__code__
         attempt = Attempt(lambda: next((line for frame, line in walk_stack(None) if frame.f_code is code), None))
-        token = _attempt.set(attempt)
-        try:
-            yield
-            self._reach_crash_point("at the end of the handler")
-        except BaseException:
-            if attempt.is_dead:
-                for conn in attempt.connections:
-                    _roll_back(conn)
-                raise Retry from None  # like a real crash: spends an attempt, and calls no failure hook
-            raise
-        finally:
-            _attempt.reset(token)
+        with _attempt.set(attempt):
+            try:
+                yield
+                self._reach_crash_point("at the end of the handler")
+            except BaseException:
+                if attempt.is_dead:
+                    for conn in attempt.connections:
+                        _roll_back(conn)
+                    raise Retry from None  # like a real crash: spends an attempt, and calls no failure hook
+                raise
 
     @types.coroutine
     def _await_with_crash_points(self, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
