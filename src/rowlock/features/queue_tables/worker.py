@@ -12,7 +12,7 @@ from rowlock.features.queue_tables.model.claim_forms import Lease, RowLock
 from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
 from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
-from rowlock.features.queue_tables.sql.sqlite_advisory_lock import LocalKeys, ProcessLockedRows
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import LocalKeys, ProcessLockedRows, TableKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.helpers.validation import pluralize
 from rowlock.model.messages.log import log
@@ -81,7 +81,7 @@ class SubscriptionWorker:
             self.slots, claimer, fail_exhausted = self._build_for_lock_sessions(source, size)
         else:
             self.slots, claimer, fail_exhausted = self._build_for_any_connection(
-                ProcessLockedRows(queue, keys.part(self.held)), size
+                ProcessLockedRows(queue, TableKeys(keys, self.held)), size
             )
         self.fetcher = Fetcher(
             self.slots,

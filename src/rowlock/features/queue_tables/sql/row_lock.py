@@ -9,49 +9,37 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql import candidates, own_writes, settle
 from rowlock.features.queue_tables.sql.advisory_keys import release_keys, release_last_keys, try_key
-from rowlock.features.queue_tables.sql.candidates import claimed_of
+from rowlock.features.queue_tables.sql.candidates import TableSource, claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import group_key
 from rowlock.features.queue_tables.sql.settle import dead_letter_exhausted
-from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.attempts.settlement import Settlement
 from rowlock.store.protocols import ClaimRequest
 from rowlock.store.sql_context import SqlContext
-from rowlock.store.types.claims import Claimed, Peek
+from rowlock.store.types.claims import Claimed
 from rowlock.store.types.leases import MovedJob, SettleResult
 
 
-class LockedTable:
+class LockedTable(TableSource):
     """A queue table whose rows are held by a database session."""
-
-    def __init__(self, queue: TableQueue) -> None:
-        self.queue = queue
-
-    def peek(self, conn: Connection, db: SqlContext) -> Peek:
-        """Return whether there is something to claim, with one read on any connection."""
-        return candidates.peek(conn, db, self.queue)
 
     counted = 0
     """How much a claim increments a row's `attempt`."""
 
-    def relock(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
-        """Lock released rows again to settle them. Return the ids that no other worker has claimed since.
+    def relock(self, conn: Connection, db: SqlContext, record: Claimed, *, wait: bool) -> bool:
+        """Lock a released row again to settle it. Return False if that fails, or another claim came in between.
 
-        That is detected from `attempt`. Without that column, every unfinished row that can be locked is returned.
+        That is detected from `attempt`. Without that column, any unfinished row that can be locked counts.
         """
         queue = self.queue
-        attempt = self.queue.column("attempt")
-        ids = [record.id for record in records]
         statement = sa.select(*map(queue.selected, ("id", "attempt"))).where(
-            candidates.by_ids_where(db, queue, ids, queue.open)
+            candidates.by_ids_where(db, queue, [record.id], queue.open)
         )
         rows = {row.rl_id: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
-        return {
-            record.id
-            for record in records
-            if record.id in rows
-            and (attempt is None or candidates.attempt_of(queue, rows[record.id]) == record.attempt + self.counted)
-        }
+        if record.id not in rows:
+            return False
+        attempt = candidates.attempt_of(queue, rows[record.id])
+        return queue.column("attempt") is None or attempt == record.attempt + self.counted
 
 
 class RowLockedRows(LockedTable):

@@ -50,13 +50,10 @@ def _unit_in_database(conn: Connection, column: Column[Any]) -> timedelta:
             column_type: Any = live_column["type"]
             if not isinstance(column_type, sa.DateTime):
                 return MICROSECOND
-            digits = (
-                getattr(column_type, "fsp", None)
-                if hasattr(column_type, "fsp")
-                else getattr(column_type, "precision", 6)
-            )
-            if digits is None:  # the default is 0 digits on MySQL, and 6 on PostgreSQL
-                digits = 0 if hasattr(column_type, "fsp") else 6
+            if hasattr(column_type, "fsp"):  # the default is 0 digits on MySQL, and 6 on PostgreSQL
+                digits = getattr(column_type, "fsp", None) or 0
+            elif (digits := getattr(column_type, "precision", None)) is None:
+                digits = 6
             return timedelta(microseconds=10 ** (6 - min(6, int(digits))))
     return MICROSECOND
 
