@@ -3,7 +3,6 @@
 from rowlock.features.retention.plan import plan_tables
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
-from rowlock.features.retention.sweep_lease import SWEEP_INTERVAL
 from rowlock.features.retention.tables import SweptTable
 from rowlock.model.helpers.validation import check_flags
 from rowlock.store.connections.database import Database
@@ -29,7 +28,7 @@ class RetentionView:
         check_flags(dry_run=dry_run)
         plans: list[RetentionPlan] = []
         for db in pick_all(self._app.databases, database):
-            plans += plan_tables(db, self._app.databases, self._tables_with_floors(db), SWEEP_INTERVAL, dry_run=dry_run)
+            plans += plan_tables(db, self._app.databases, self._tables_with_floors(db), dry_run=dry_run)
         return plans
 
     def violations(self) -> list[str]:

@@ -1,6 +1,7 @@
 """Parse a cron expression strictly. Each error suggests what to write instead."""
 
 import re
+from calendar import Month
 from typing import NamedTuple
 
 from rowlock.errors import ArgumentError
@@ -23,20 +24,7 @@ class Field(NamedTuple):
         return self.high - self.low + 1
 
 
-_MONTHS = (
-    "January",
-    "February",
-    "March",
-    "April",
-    "May",
-    "June",
-    "July",
-    "August",
-    "September",
-    "October",
-    "November",
-    "December",
-)
+_MONTHS = tuple(month.name.title() for month in Month)  # `calendar.month_name` would follow the locale
 _WEEKDAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 FIELDS = (
     Field("minute", 0, 59),

@@ -216,7 +216,7 @@ def _uses(code: CodeType) -> list[tuple[str, ...]]:
             uses += [(name,) for name in names]
             just_read += len(names)
             continue
-        if just_read > 1 and (instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"):
+        if just_read > 1 and instruction.argrepr == "[]":
             uses[-2:] = [uses[-2] + uses[-1]]
         just_read = 0
     return uses
