@@ -32,7 +32,7 @@ def settled(attempt: Attempt, settlement: Settlement, result: SettleResult, caus
         error_class = settlement.error_class if outcome == settlement.outcome else None
         _emit("settled", attempt, outcome, state=state, waits_for=waits_for, error_class=error_class)
     if state is State.BLOCKED:
-        attempt.series.count_blocked(str(settlement.category))
+        attempt.series.blocked[str(settlement.category)] += 1
     if state is State.DEAD or state is State.BLOCKED:
         event = _event(state.value, attempt, settlement.category, state=state, error=cause.error)
         resources.events.gave_up(event, settlement.summary, logged=cause.logged)
@@ -46,7 +46,7 @@ def lost(attempt: Attempt) -> None:
     expired = is_leased and monotonic() - attempt.renewed_at >= attempt.lease_s
     stalled = expired and resources.stalls.explain_expiry(attempt.lease_s, db.name)
     reports.log_lost(db, attempt.record, expired=expired, stalled=stalled, locked=attempt.is_row_locked)
-    attempt.series.count_lost()
+    attempt.series.lost += 1
     if resources.events.wanted("lost"):
         _emit("lost", attempt)
 

@@ -121,11 +121,6 @@ class Series:
         """The number of attempts that failed, including Celery's retries after an exception."""
         return sum(self.settled[outcome] for outcome in FAILED) + self.retried_errors
 
-    def count_enqueued(self, created: int, duplicates: int) -> None:
-        """Count new jobs and duplicates."""
-        self.enqueued += created
-        self.duplicates += duplicates
-
     def count_claimed(self, waited_s: float | None) -> None:
         """Count a claimed job, and how long it waited, if that is known."""
         self.claimed += 1
@@ -136,18 +131,6 @@ class Series:
         """Count a settled attempt."""
         self.settled[outcome] += 1
         self.retried_errors += has_error and outcome == "retried"
-
-    def count_blocked(self, category: str) -> None:
-        """Count a blocked job."""
-        self.blocked[category] += 1
-
-    def count_lost(self) -> None:
-        """Count an attempt that lost its lease or lock."""
-        self.lost += 1
-
-    def count_rescued(self) -> None:
-        """Count a job that was recovered from a lost worker."""
-        self.rescued += 1
 
     def add(self, other: Series) -> None:
         """Add the counts of another series."""
@@ -213,7 +196,9 @@ class Meter:
         """Count new jobs and duplicates. Thread-safe."""
         with self._lock:
             self._after_fork()
-            self._own.series(queue, job).count_enqueued(created, duplicates)
+            series = self._own.series(queue, job)
+            series.enqueued += created
+            series.duplicates += duplicates
 
     def outage(self, database: str) -> None:
         """Count the start of a database outage. Thread-safe."""

@@ -30,7 +30,7 @@ class Reporter:
     def report(self, *, with_backlog: bool = True) -> Report:
         """Return the report. `with_backlog` adds queue sizes, which only one supervised process should query."""
         health = self._health()
-        status = health["status"] if health["loops"] or not self.is_ready else "ok"  # an HTTP-only process has no loops
+        status = health["status"] if health["loops"] else "ok"  # an HTTP-only process has no loops
         if not self.is_ready:
             status = "starting"
         is_hung = any(loop["stuck"] for loop in health["loops"].values())
