@@ -18,15 +18,7 @@ from rowlock.errors import NotMigrated, TablesTooNew
 from rowlock.store import migrations, schema
 from rowlock.store.connections.database import Database as Store
 from rowlock.store.dialects.ddl import Index
-from rowlock.store.migrations.migration import (
-    AddColumn,
-    Backfill,
-    CreateIndex,
-    DropColumn,
-    DropIndex,
-    DropTable,
-    Migration,
-)
+from rowlock.store.migrations.migration import AddColumn, Backfill, CreateIndex, DropIndex, Migration
 from rowlock.worker.process import startup
 from support.cli import commands
 from support.databases import Database
@@ -34,6 +26,7 @@ from support.forks import KILLED, die_after, ended, forked
 from support.ids import FIRST_JOB_ID
 from support.installed import skip_or_fail
 from support.waiting import BOUND, in_threads, wait_until
+from upgrade.drop_steps import DropColumn, DropTable
 
 pytestmark = [pytest.mark.sql("postgresql"), pytest.mark.rest, pytest.mark.core, pytest.mark.new_database]
 JOB = "rowlock_job"

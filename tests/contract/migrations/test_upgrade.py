@@ -13,10 +13,11 @@ from rowlock.store import migrations
 from rowlock.store.connections.database import Database
 from rowlock.store.dialects import dialect_named
 from rowlock.store.dialects.ddl import Index
-from rowlock.store.migrations.migration import AddColumn, CreateIndex, DropColumn, DropIndex, DropTable, Migration
+from rowlock.store.migrations.migration import AddColumn, CreateIndex, DropIndex, Migration
 from rowlock.store.sql_context import SqlContext
 from rowlock.testing import TestApp
 from upgrade import program
+from upgrade.drop_steps import DropColumn, DropTable
 from upgrade.formats import CHECKSUMS, KINDS, Format
 
 pytestmark = pytest.mark.citus

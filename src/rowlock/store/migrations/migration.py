@@ -123,31 +123,9 @@ class AddColumn(SchemaChange):
         if self.column.name in existing:
             return []
         existing.add(self.column.name)
-        return [_alter(db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.added_column(self.column)}")]
-
-
-@dataclass
-class DropColumn(SchemaChange):
-    """Drops a column that no index uses."""
-
-    name: str
-
-    @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], _lock_wait_s: float) -> list[str]:
-        if self.name not in existing:
-            return []
-        existing.remove(self.name)
-        return [_alter(db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")]
-
-
-@dataclass
-class DropTable(SchemaChange):
-    """Drops a table. A new table needs a migration, but no step: it is created from `schema.py`, before the steps."""
-
-    @override
-    def statements(self, _conn: Connection, db: SqlContext, existing: set[str], _lock_wait_s: float) -> list[str]:
-        existing.clear()
-        return [f"DROP TABLE {db.dialect.in_schema(db, self.table)}"]
+        catalog = db.dialect.catalog
+        column = catalog.definitions.added_column(self.column)
+        return [f"ALTER TABLE {db.dialect.in_schema(db, self.table)} ADD COLUMN {column}{catalog.online_ddl.no_lock}"]
 
 
 @dataclass
@@ -272,10 +250,6 @@ def table_parts(conn: Connection, db: SqlContext, table: str) -> set[str]:
     inspector = inspect(conn)
     kinds = inspector.get_columns, inspector.get_indexes, inspector.get_check_constraints
     return {table, *(str(each["name"]) for kind in kinds for each in kind(table, db.schema))}
-
-
-def _alter(db: SqlContext, table: str, change: str) -> str:
-    return f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"
 
 
 def _written(sql: Sql, db: SqlContext) -> str:
