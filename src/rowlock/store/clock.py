@@ -30,7 +30,8 @@ class Clock:
     def host_now(self) -> datetime:
         """Return the current time in UTC, from the test clock if there is one, otherwise from this host."""
         now = self.bound() if self.bound is not None else datetime.now(UTC)
-        _record(now)
+        if now < _STARTED_AT:
+            _earlier_seconds.add(int(now.timestamp()))
         return now
 
 
@@ -49,12 +50,6 @@ _earlier_seconds: set[int] = set()
 def process_age_s() -> float:
     """Return the seconds since this process loaded the store. A frozen clock doesn't change them."""
     return monotonic() - _STARTED_S
-
-
-def _record(at: datetime) -> None:
-    """Remember a clock's time, if it is before the start."""
-    if at < _STARTED_AT:
-        _earlier_seconds.add(int(at.timestamp()))
 
 
 def was_set_back_to(at: datetime) -> bool:

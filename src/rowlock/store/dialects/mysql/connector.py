@@ -1,6 +1,5 @@
 """Open and configure connections on MySQL and MariaDB."""
 
-import math
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, ClassVar
@@ -29,9 +28,9 @@ _OF_ALL_SESSIONS = (
 _OF_OWN_SESSIONS = "autocommit = 1, foreign_key_checks = 1, unique_checks = 1, sql_safe_updates = 0"
 
 
-def _wait_s(db: DialectContext) -> int:
-    """Return the lock timeout, rounded up to whole seconds."""
-    return max(1, -(-db.wait_ms // 1000))
+def _wait_s(wait_ms: int) -> int:
+    """Return a lock timeout, rounded up to whole seconds."""
+    return max(1, -(-wait_ms // 1000))
 
 
 def _each_limit(assignment: str) -> str:
@@ -109,13 +108,13 @@ class MySQLConnector(DialectPart, ConnectorHooks):
             f"sql_mode = CONCAT({_STRICT}, ',NO_ENGINE_SUBSTITUTION', "
             # The application's engine has already chosen its quotes by this mode.
             "IF(FIND_IN_SET('ANSI_QUOTES', @@SESSION.sql_mode), ',ANSI_QUOTES', '')), "
-            f"innodb_lock_wait_timeout = {_wait_s(db)}, {_each_limit(f'{{name}} = {SILENCE_S}')}"
+            f"innodb_lock_wait_timeout = {_wait_s(db.wait_ms)}, {_each_limit(f'{{name}} = {SILENCE_S}')}"
         )
         cursor.close()
 
     def limit_lock_waits(self, connection: Any, db: DialectContext, wait_ms: int) -> None:
         cursor = connection.cursor()
-        wait_s = max(1, math.ceil(wait_ms / 1000))
+        wait_s = _wait_s(wait_ms)
         cursor.execute(f"SET SESSION lock_wait_timeout = {wait_s}, innodb_lock_wait_timeout = {wait_s}")
         cursor.close()
 
@@ -150,7 +149,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
     @contextmanager
     def table_lock_timeout(self, conn: Connection, db: DialectContext) -> Generator[None]:
         # The default is a day or more. Don't lower it for a caller's session, or commits could fail during a backup.
-        conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_wait_s(db)}")
+        conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_wait_s(db.wait_ms)}")
         try:
             yield
         finally:
