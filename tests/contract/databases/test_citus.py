@@ -309,6 +309,8 @@ PLACES = pytest.mark.parametrize(
 )
 # The SELECT writes nothing. It shows the note to the node with the jobs, so that this node's answer is lost, too.
 BOOK = "INSERT INTO shop.ledger VALUES ('{0}'); SELECT '{0}' FROM rowlock_job"
+END_WRITERS = """SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity
+WHERE datname = current_database() AND state = 'idle in transaction' AND query LIKE '%charged%'"""
 Lose = Callable[[bytes], AbstractContextManager[None]]
 
 
@@ -396,6 +398,31 @@ async def test_a_handler_writes_once_although_a_nodes_answer_is_lost(
         async with live.worker():
             await is_done()
     assert notes(database) == ["charged"]
+
+
+# contract: V5, L8
+@CLUSTER
+@pytest.mark.new_database
+@pytest.mark.parametrize("jobs", ["coordinator", "node"])
+async def test_a_handler_that_loses_a_nodes_session_spends_an_attempt_and_writes_once(
+    app_factory: Callable[..., App], database: Database, jobs: str
+) -> None:
+    place(database, app_factory, jobs, "schema")
+    live = Live(app_factory, database)
+    attempts: list[int] = []
+
+    @live.jobs.job(max_attempts=3, timeout=30, transactional=True)
+    def charge(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        ctx.connection.exec_driver_sql("INSERT INTO shop.ledger VALUES ('charged')")
+        if len(attempts) == 1:
+            for node in citus.nodes(database.parsed)[1:]:
+                citus.run(node, END_WRITERS)
+        ctx.connection.exec_driver_sql("INSERT INTO shop.ledger VALUES ('shipped')")
+
+    async with live.worker():
+        await live.ended(charge.enqueue())
+    assert (attempts, notes(database)) == ([1, 2], ["charged", "shipped"])
 
 
 # contract: V5, L8
