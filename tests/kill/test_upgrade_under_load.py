@@ -5,13 +5,14 @@ The tables of 0.1 change under that load. Those of 0.2 need no migration.
 
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 
 from support import released
+from support.effects import Effect
 from support.kill import KillKit, Worker
 from support.story import Table
 from support.waiting import wait_until
@@ -130,6 +131,14 @@ def start_enqueuer(kit: KillKit, first: int, source: Path | None = None) -> Work
     return kit.workers[-1]
 
 
+def count_work(effects: Iterable[Effect]) -> Counter[str]:
+    return Counter(each.what for each in effects if each.what.split()[0] in EFFECTS)
+
+
+def repeats(effects: Iterable[Effect]) -> list[str]:
+    return [what for what, count in count_work(effects).items() if count > 1]
+
+
 def wait_for_work(kit: KillKit, *processes: Worker) -> None:
     """Wait until each of these processes has ten more effects."""
     start = len(kit.effects())
@@ -171,6 +180,7 @@ def test_an_upgrade_under_load_loses_and_repeats_nothing(
     new_worker = kit.start()
     new_enqueuer = start_enqueuer(kit, 1_000_001)
     wait_for_work(kit, old_enqueuer, crashing, stopping, new_enqueuer, new_worker)
+    assert repeats(kit.effects()) == []
 
     # This worker gets SIGKILL while one job holds a lock, and another has written an uncommitted row.
     (tmp_path / f"crash-{crashing.pid}").touch()
@@ -197,9 +207,7 @@ def test_an_upgrade_under_load_loses_and_repeats_nothing(
     assert Counter((row.job, row.state) for row in table.rows()) == expected
     for writer in "job", "workflow":
         assert select(f"SELECT number FROM ledger WHERE writer = '{writer}'") == sales
-    effects = [each for each in kit.effects() if each.what.split()[0] in EFFECTS]
-    assert {each.what for each in effects} == {f"{what} {number}" for what in EFFECTS for number in sales}
-    survivors = Counter(each.what for each in effects if each.pid != crashing.pid)
-    assert [what for what, count in survivors.items() if count > 1] == []
+    assert set(count_work(kit.effects())) == {f"{what} {number}" for what in EFFECTS for number in sales}
+    assert repeats(each for each in kit.effects() if each.pid != crashing.pid) == []
     assert [each.stderr for each in kit.workers if "Traceback" in each.stderr or " ERROR " in each.stderr] == []
     print(f"{expected.total()} jobs of {len(sales)} sales, and {len(kit.effects('refused'))} refused sales")
