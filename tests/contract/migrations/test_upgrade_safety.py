@@ -32,6 +32,7 @@ from support.waiting import BOUND, wait_until
 
 pytestmark = [pytest.mark.rest, pytest.mark.new_database, pytest.mark.citus]
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: SQLite has no table locks")
+ON_CITUS = "config.getoption('citus') == 'cluster'"
 Cli = Callable[..., Result]
 JOB = "rowlock_job"
 ADD = AddColumn(JOB, sa.Column("extra", sa.Integer))
@@ -211,6 +212,7 @@ def test_an_index_names_the_transaction_that_it_waits_for(db: Store, database: D
 
 
 @INDEXES_WAIT
+@pytest.mark.skipif(ON_CITUS, reason="only the node knows the age of a writer, so the report is named")
 def test_an_index_names_a_writer_without_a_snapshot(db: Store, database: Database, cli: Cli) -> None:
     # contract: S1
     with next_release(INDEX), open_transaction(database) as writer, long_report(database):
@@ -242,8 +244,8 @@ def test_an_index_waits_for_the_whole_lock_wait_beside_a_running_job(db: Store, 
 class Slow(SchemaChange):
     """A step that takes longer than `limited_url` allows."""
 
-    def statements(self, _conn: sa.Connection, db: Any, *_: Any) -> list[str]:
-        return [f"SELECT {'pg_sleep' if db.dialect.name == 'postgresql' else 'SLEEP'}(3.2) FROM {JOB}"]
+    def statements(self, conn: sa.Connection, *_: Any) -> list[str]:
+        return [f"SELECT {'pg_sleep' if conn.dialect.name == 'postgresql' else 'SLEEP'}(3.2) FROM {JOB}"]
 
 
 @pytest.fixture
@@ -267,6 +269,7 @@ def limited_url(database: Database, db: Store) -> Iterator[sa.URL]:
 
 
 @SERVERS
+@pytest.mark.skipif(ON_CITUS, reason="the settings of a session don't reach the nodes")
 def test_an_upgrade_outlasts_the_limit_for_statements(limited_url: sa.URL) -> None:
     # contract: S1
     with next_release(Slow(JOB)), closing(App(limited_url)) as limited:
@@ -351,6 +354,7 @@ def test_the_older_version_stays_refused_after_a_change(db: Store, steps: list[S
 
 
 @SERVERS
+@pytest.mark.skipif(ON_CITUS, reason="the lock timeout of a backfill doesn't reach the node")
 def test_the_mark_of_a_killed_run_stays(app: App, db: Store, database: Database) -> None:
     # contract: S1
     def migrate_and_die() -> None:

@@ -143,7 +143,8 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
         return self._concurrently(statement, lock_wait_s)
 
     def drop_index(self, prefix: str, table: str, name: str, lock_wait_s: float) -> list[str]:
-        return self._concurrently(f"DROP INDEX {prefix}{name}", lock_wait_s)
+        # On Citus, an interrupted build can leave the index on the coordinator, but not on the node.
+        return self._concurrently(f"DROP INDEX IF EXISTS {prefix}{name}", lock_wait_s)
 
     def describe_wait(self, conn: Connection, statement: str) -> str | None:
         if " CONCURRENTLY " not in statement:
