@@ -184,9 +184,16 @@ def test_a_repeated_webhook_does_not_charge_a_refunded_order(recipe: Recipe) -> 
 @pytest.mark.parametrize("step", ["reserve_or_give_up(ctx, 7)", "ctx.step('confirm', confirm, 'payment 2')"])
 def test_a_saga_that_gives_up_refunds(recipe: Recipe, step: str, fault: str) -> None:
     saga = f"""
+import rowlock
 from support import recipe_faults
 def unreachable(*_): raise ConnectionError
 recipe_faults.printed = unreachable
+
+def confirm(payment: str) -> None:
+    try:
+        provider.confirm(payment)
+    except ValueError:
+        raise rowlock.Dead("card declined") from None
 
 @app.job
 def order(ctx: Context):
