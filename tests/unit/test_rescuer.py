@@ -2,7 +2,7 @@
 
 import re
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -40,7 +40,7 @@ async def test_a_job_that_died_with_its_worker_is_not_logged_as_requeued(
     caplog.set_level("INFO", "rowlock")
     db = Mock(arun_if_due=AsyncMock(side_effect=[CancelledPage([], None), rescued, []]))
     db.name = "default"
-    rescuer = Rescuer(db, Mock(), Mock(events=EventEmitter(Hooks())), shortest_lease_s=4, on_found=Mock())
+    rescuer = Rescuer(db, Mock(), MagicMock(events=EventEmitter(Hooks())), shortest_lease_s=4, on_found=Mock())
     rescuer.query = lambda statement: statement
 
     await rescuer.work()
