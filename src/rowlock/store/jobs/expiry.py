@@ -74,12 +74,9 @@ def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> 
         expired = [row for row in rows if not row.has_steps]
         transitions.EXPIRE.apply(conn, db, [row.id for row in expired])
         missed = _enforce_deadlines(conn, db, [row for row in rows if row.has_steps], now)
-    cancelled = _moved(expired, ErrorCategory.EXPIRED) + _moved(missed, ErrorCategory.MISSED_DEADLINE)
+    cancelled = [MovedJob.of(row, State.CANCELLED, ErrorCategory.EXPIRED) for row in expired]
+    cancelled += [MovedJob.of(row, State.CANCELLED, ErrorCategory.MISSED_DEADLINE) for row in missed]
     return cancelled, len(ids) - len(rows)
-
-
-def _moved(rows: list[Any], category: ErrorCategory) -> list[MovedJob]:
-    return [MovedJob(row.id, row.job, row.queue, row.attempt, State.CANCELLED, category) for row in rows]
 
 
 # --- a workflow's deadline --------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from rowlock.model.attempts.settlement import ErrorCategory, State
+from rowlock.store.sql_text import as_str
 
 
 class LeaseRef(NamedTuple):
@@ -82,3 +83,8 @@ class MovedJob(NamedTuple):
     """The token of the attempt that this has ended, if the job was running."""
     outcome: str | None = None
     """How that attempt ended, if its worker has stored that before its exit."""
+
+    @classmethod
+    def of(cls, row: Any, state: State, category: ErrorCategory | None, token: str | None = None) -> MovedJob:
+        """Return the job of a row of `rowlock_job`. Its names are text, also if SQLite holds them as BLOBs."""
+        return cls(row.id, as_str(row.job), as_str(row.queue), row.attempt, state, category, token)
