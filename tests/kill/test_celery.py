@@ -492,7 +492,13 @@ def test_chords_of_a_thousand_tasks_end_under_repeated_kills(shop):
 # --- the cut-over ----------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=[("redis://127.0.0.1:6379/13", 6379), ("amqp://127.0.0.1:5672//", 5672)], ids=["redis", "amqp"])
+@pytest.fixture(
+    params=[
+        # A move reads the held messages of all queues, so these cases take turns.
+        pytest.param(("redis://127.0.0.1:6379/13", 6379), id="redis", marks=pytest.mark.xdist_group("redis")),
+        pytest.param(("amqp://127.0.0.1:5672//", 5672), id="amqp"),
+    ]
+)
 def broker(request):
     """A broker's URL, and the name of a queue for this test."""
     url, port = request.param
