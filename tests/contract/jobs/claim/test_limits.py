@@ -174,6 +174,7 @@ def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: JobGroup) -
 
 
 @pytest.mark.rest
+@pytest.mark.alone
 async def test_a_worker_sleeps_while_the_rate_limit_is_reached(
     app_factory: Callable[..., App], database: Database
 ) -> None:
