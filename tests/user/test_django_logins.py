@@ -93,10 +93,13 @@ def test_a_session_that_may_have_changed_is_not_kept(database: Database, tmp_pat
                 tasks.execute()
                 connection.settings_dict = entry
 
+        def logins_of_tasks():  # a listener's thread logs in, too, some time after a job has died
+            return tasks.logins.count(tasks.logins[0])
+
         def assert_new_session(why):
-            before = len(tasks.logins)
+            before = logins_of_tasks()
             assert finished(tasks.plain.enqueue("SHOW statement_timeout")).return_value == "0", why
-            assert len(tasks.logins) == before + 1, why
+            assert logins_of_tasks() == before + 1, why
 
         with app.worker_thread():
             for task in (tasks.plain, tasks.atomic):
