@@ -27,7 +27,12 @@ def send() -> None:
     Path("sent").touch()
 """
 USES = {
-    "celery": "import celery, rowlock.celery; rowlock.celery.attach(celery.Celery('shop'), app)",
+    "celery": """
+import sys, celery, rowlock.celery
+
+rowlock.celery.attach(celery.Celery("shop"), app)
+assert "rowlock.django" not in sys.modules  # its lazy imports would fail
+""",
     "django": """
 import django.conf
 
@@ -39,7 +44,7 @@ django.conf.settings.configure(
 django.setup()
 from rowlock.django import app as of_django
 """,
-    "flask": "import rowlock.flask",
+    "flask": "from rowlock.flask import *  # this evaluates its lazy imports",
     "otel": "import rowlock.otel; rowlock.otel.instrument(app)",
     "sentry": "import rowlock.sentry; rowlock.sentry.instrument(app)",
     "web": "app.dashboard(authorize=lambda request: None)",

@@ -22,7 +22,6 @@ from weakref import WeakValueDictionary
 from celery import Celery, _state, signals
 
 import rowlock
-import rowlock.django
 from rowlock import adapters
 from rowlock.celery import checks, internals, results, settings, transport
 from rowlock.celery.chords import stuck_chords
@@ -75,7 +74,9 @@ class Adapter:
             raise DeclarationError(f"{celery!r} is already attached to another application. Call attach() only once.")
         adapter = cls(celery, app)
         if app is None:
-            rowlock.django.configure(adapter._connect)
+            from rowlock.django import configure  # noqa: PLC0415 - needs Django
+
+            configure(adapter._connect)
         elif (earlier := adapter_of(app)) and earlier.celery.main == celery.main:  # a factory runs again
             adapter = earlier
             adapter.celery = celery
@@ -97,7 +98,7 @@ class Adapter:
         """Return this adapter with all of its parts. In a Django project, this needs the settings."""
         if self._app is None:
             _set_up_django()
-            _ = rowlock.django.app
+            from rowlock.django import app as _  # noqa: F401, PLC0415 - creates the application, which connects this
         return self
 
     def _connect(self, app: rowlock.App) -> None:

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
+from rowlock.django.config import get_config
 lazy from rowlock.app import App
-lazy from rowlock.django.config import get_config  # `rowlock.celery` imports this module, also without Django
 
 _hooks: list[Callable[[App], object]] = []
 _created: list[App] = []
