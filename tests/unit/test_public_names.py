@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 import rowlock
-import rowlock.django
 from rowlock import App, Context, JobGroup, adapters, otel, sentry, testing, types
 from rowlock.celery.internals import INTERNALS
 from rowlock.flask import Rowlock
@@ -88,8 +87,7 @@ def test_the_celery_adapter_uses_only_public_names() -> None:
         if isinstance(node, ast.ImportFrom):
             imported |= {f"{node.module}.{each.name}" for each in node.names}
     allowed = {*public_modules, *(f"rowlock.errors.{name}" for name in vars(rowlock.errors))}
-    for module in (rowlock, rowlock.django, adapters, types):
-        allowed |= {f"{module.__name__}.{name}" for name in module.__all__}
+    allowed |= {f"{module.__name__}.{name}" for module in (rowlock, adapters, types) for name in module.__all__}
     assert {name for name in imported if re.match(r"rowlock\b(?!\.celery\b)", name)} <= allowed
     private = {
         node.attr

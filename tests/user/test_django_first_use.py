@@ -112,3 +112,18 @@ def test_a_plain_job_is_sent_to_the_options_that_it_inherits(site: Site) -> None
             site.run(declare)
         site.configure(f"OPTIONS[{option!r}] = {value!r}")
     assert site.run(declare) == "7 0:02:00\n"
+
+
+def test_a_celery_task_shows_the_error_of_a_hook(site: Site) -> None:  # contract: G1
+    (site.folder / "first.py").write_text("""
+import celery, rowlock.celery, rowlock.django
+
+rowlock.django.configure(lambda app: app.typo)
+rowlock.celery.attach(shop := celery.Celery("shop"))
+
+@shop.task
+def invoice(): ...
+
+invoice.delay()
+""")
+    assert "has no attribute 'typo'" in site.python("first.py", code=1)

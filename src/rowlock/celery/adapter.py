@@ -16,6 +16,7 @@ lists the private names of Celery that it needs.
 
 from contextlib import ExitStack
 from functools import cache, partial, wraps
+from importlib import import_module
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
@@ -74,9 +75,7 @@ class Adapter:
             raise DeclarationError(f"{celery!r} is already attached to another application. Call attach() only once.")
         adapter = cls(celery, app)
         if app is None:
-            from rowlock.django import configure  # noqa: PLC0415 - needs Django
-
-            configure(adapter._connect)
+            import_module("rowlock.django").configure(adapter._connect)  # only this case needs Django
         elif (earlier := adapter_of(app)) and earlier.celery.main == celery.main:  # a factory runs again
             adapter = earlier
             adapter.celery = celery
@@ -98,7 +97,7 @@ class Adapter:
         """Return this adapter with all of its parts. In a Django project, this needs the settings."""
         if self._app is None:
             _set_up_django()
-            from rowlock.django import app as _  # noqa: F401, PLC0415 - creates the application, which connects this
+            _ = import_module("rowlock.django").app  # `from … import` would hide a hook's AttributeError
         return self
 
     def _connect(self, app: rowlock.App) -> None:
