@@ -213,6 +213,7 @@ def test_an_index_names_the_transaction_that_it_waits_for(db: Store, database: D
 
 @INDEXES_WAIT
 @pytest.mark.skipif(ON_CITUS, reason="only the node knows the age of a writer, so the report is named")
+@pytest.mark.alone  # an older writer in any database of the server would make the report the oldest
 def test_an_index_names_a_writer_without_a_snapshot(db: Store, database: Database, cli: Cli) -> None:
     # contract: S1
     with next_release(INDEX), open_transaction(database) as writer, long_report(database):
