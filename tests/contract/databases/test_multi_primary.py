@@ -114,6 +114,7 @@ def test_a_node_without_a_binary_log_is_reported(caplog: pytest.LogCaptureFixtur
         cleanup.callback(node.remove)
         node.launch()
         wait_for(node.name, node.is_writable)
+        node.execute("SET GLOBAL wsrep_sync_wait = 0")  # without a peer, any read can wait a second for it
         node.execute("CREATE TABLE mail (id int PRIMARY KEY)")
         with app_on(node, writers="one") as app:
 
